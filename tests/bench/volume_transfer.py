@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from bench import comparison
 from bench.playground_setup import bench_playground, summary
 from cluster.playground_driver import ORCH, Playground, command_line, wait_for
-from gateway.test_ssh import CACHE, SERVE, USERS
+from gateway.clients import CACHE, SERVE, USERS
 from orch_playground.processes import ProcessId
 
 STACK = """\

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import tarfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from cluster.commands import records
 from cluster.playground_driver import Playground, wait_for
 
 pytestmark = pytest.mark.promise
-
-
-def records(cluster: Playground, *filters: str, node: int = 1) -> list[dict[str, Any]]:
-    options = (f"--filter={item}" for item in filters)
-    result = cluster.orch("events", "--audit", "--no-follow", "--format=json", *options, node=node)
-    return [json.loads(line) for line in result.stdout.splitlines()]
 
 
 def test_relayed_calls_have_their_real_outcome(playground: Playground, tmp_path: Path) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 import socket
 import subprocess
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import ORCH, Playground, wait_for
+from cluster.commands import background
+from cluster.playground_driver import Playground, wait_for
 from gateway.clients import ApiClient
 
 pytestmark = pytest.mark.long
@@ -26,17 +26,6 @@ services:
     healthcheck: {test: [CMD, test, -e, /open], interval: 1s, retries: 300}
     deploy: {placement: {constraints: [node.role == worker]}}
 """
-
-
-@contextmanager
-def background(output: Path, *args: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs `orch` with both streams in a file."""
-    with output.open("wb") as file, subprocess.Popen([ORCH, *args], stdout=file, stderr=file) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-            print(output.name, *(line for line in output.read_text().splitlines() if not line.isdigit()), sep="\n")
 
 
 def framed_numbers(frames: bytes) -> list[int]:

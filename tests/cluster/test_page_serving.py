@@ -13,7 +13,7 @@ import pytest
 from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.shared_playgrounds import running_playground
 from orch_proto import defaults
-from unit.gateway.test_page_sign_in import Browser
+from unit.gateway.page_browser import Browser
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from cluster.commands import shut_down
 from cluster.playground_driver import wait_for
 from cluster.route_lab import Lab, service
-from cluster.test_shutdown import shut_down
 from cluster.web_clients import Connection, posting
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from process_state import in_network_namespace

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.commands import shut_down
 from cluster.load import Load
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
@@ -56,10 +57,6 @@ services:
     volumes: ["%s:/shared"]
     deploy: {mode: global}
 """
-
-
-def shut_down(playground: Playground, number: int) -> None:
-    playground.playground("kill", playground.node_layout(number).hostname, "--signal", "TERM")
 
 
 def node_object(playground: Playground, number: int) -> objects_pb2.Node:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster.commands import background
 from cluster.playground_driver import ORCH, Playground, task_processes, wait_for
-from cluster.test_client_failover import background
 from orch_model.templates.placeholders import container_id
 from orch_proto import types_pb2
 

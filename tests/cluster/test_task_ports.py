@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import os
-import signal
-import socket
-import subprocess
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import ORCH, Playground, wait_for
+from cluster.commands import dial, exchange, forwarding
+from cluster.playground_driver import Playground, wait_for
 
 pytestmark = pytest.mark.long
 
@@ -66,40 +63,6 @@ def test_checks_find_the_server_and_notice_its_failure(clean: Playground) -> Non
     result = clean.orch(*update, "checked_late", ok=False)
     assert result.status
     assert "nothing listens on port 82" in result.stdout + result.stderr
-
-
-@contextmanager
-def forwarding(cluster: Playground, *words: str, env: dict[str, str] | None = None) -> Iterator[list[int]]:
-    """Runs the command on free ports, and yields them. Ctrl-C must end it cleanly."""
-    env = os.environ | {"ORCH_HOST": f"unix://{cluster.node.manager_socket}"} | (env or {})
-    with (
-        (cluster.folder / "forward.log").open("w") as log,
-        subprocess.Popen([ORCH, "port-forward", *words], env=env, stdout=subprocess.PIPE, stderr=log) as process,
-    ):
-        try:
-            assert process.stdout is not None
-            yield [int(process.stdout.readline().split()[1].rpartition(b":")[2]) for _ in words[1:]]
-            process.send_signal(signal.SIGINT)
-            assert process.wait(20) == 0
-        finally:
-            process.kill()
-    assert "Traceback" not in (cluster.folder / "forward.log").read_text()
-
-
-def dial(port: int) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", port), timeout=30)
-
-
-def exchange(connection: socket.socket, data: bytes) -> bytes:
-    """Sends data, closes that direction, and returns all that comes back."""
-
-    def send() -> None:
-        connection.sendall(data)
-        connection.shutdown(socket.SHUT_WR)
-
-    with connection, connection.makefile("rb") as reader, ThreadPoolExecutor(1) as pool:
-        pool.submit(send)
-        return reader.read()
 
 
 def test_forwarded_connections_behave_like_tcp(clean: Playground) -> None:

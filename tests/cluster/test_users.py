@@ -11,8 +11,7 @@ import pytest
 
 from cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
-from gateway.clients import DockerCli
-from gateway.test_tls import user_env
+from gateway.clients import DockerCli, user_env
 from orch_model.templates.placeholders import container_id
 
 pytestmark = [pytest.mark.promise, pytest.mark.timeout(300)]

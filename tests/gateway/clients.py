@@ -7,6 +7,7 @@ import json
 import os
 import socket
 import subprocess
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,12 @@ import pytest
 from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, Result
 
 CACHE = Path("/var/cache/orch-tests")
+# sshd gets its own users. `ann` is root under another name, and `bob` is not.
+SERVE = """
+mount --bind passwd /etc/passwd && mkdir -p /run/sshd
+LD_LIBRARY_PATH=$(echo {prefix}/usr/lib/*-linux-*) exec {prefix}/usr/sbin/sshd -D -f $PWD/sshd_config -E $PWD/log
+"""
+USERS = "ann:*:0:0::/:/bin/sh\nbob:*:4711:4711::/:/bin/sh\nbare:*:0:0::/:/bin/sh\nsshd:*:4712:4712::/:/bin/false\n"
 
 
 def installed_client(package: str, program: str = "") -> Path:
@@ -107,3 +114,25 @@ class ApiClient:
         response = self.request("GET", path, None, None, **query)
         assert response.status == 200, response
         return response.json()
+
+
+def host_program(path: Path) -> dict[str, object]:
+    """Returns the service settings that run a program of this machine, or skips the test."""
+    if not path.exists():
+        pytest.skip(f"{path} is missing: tests/long.sh installs it")
+    libraries = [f"{directory}:{directory}:ro" for directory in Path("/").glob("lib*")]
+    return {"image": "test:1", "entrypoint": ["/program"], "volumes": [f"{path}:/program:ro", *libraries]}
+
+
+def past(api: ApiClient, since: float, **filters: list[str]) -> list[Any]:
+    lines = api.request("GET", "/events", since=since, until=time.time(), filters=filters).body.splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def user_env(playground: Playground, folder: Path, name: str, *options: str) -> dict[str, str]:
+    """Creates a user as the documentation says, and returns the variables for docker."""
+    env = {"XDG_CONFIG_HOME": str(folder)}
+    context = playground.orch("cluster", "user", "add", name, *options, "--output", "-").stdout
+    playground.orch("context", "import", name, "-", stdin=context, env=env)
+    lines = playground.orch("context", "docker-env", name, str(folder / name), env=env).stdout.splitlines()
+    return dict(line.removeprefix("export ").split("=") for line in lines) | {"NO_PROXY": "*"}

@@ -15,12 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from cluster.commands import records
 from cluster.node_registry import registry_on_first_node
 from cluster.playground_driver import Playground, wait_for
-from cluster.test_audit import records
-from gateway.clients import ApiClient, DockerCli
-from gateway.test_object_events import past
-from gateway.test_tls import user_env
+from gateway.clients import ApiClient, DockerCli, past, user_env
 from orch_proto import defaults
 from unit.images.registries import DOCKER_REGISTRY
 

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.playground_driver import Playground, Result
-from gateway.clients import DockerCli
-from gateway.test_tls import user_env
+from gateway.clients import DockerCli, user_env
 
 pytestmark = pytest.mark.promise
 PROJECT = """

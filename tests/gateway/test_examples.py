@@ -23,7 +23,7 @@ import pytest
 
 from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
-from gateway.clients import CACHE, ApiClient, installed_client
+from gateway.clients import CACHE, ApiClient, host_program, installed_client
 from orch_model.templates.placeholders import container_id, docker_id
 from orch_playground.processes import ProcessId
 
@@ -41,14 +41,6 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
         build_test_image(playground, Path(busybox))
         playground.prioritize_containers()
         yield playground
-
-
-def host_program(path: Path) -> dict[str, object]:
-    """Returns the service settings that run a program of this machine, or skips the test."""
-    if not path.exists():
-        pytest.skip(f"{path} is missing: tests/long.sh installs it")
-    libraries = [f"{directory}:{directory}:ro" for directory in Path("/").glob("lib*")]
-    return {"image": "test:1", "entrypoint": ["/program"], "volumes": [f"{path}:/program:ro", *libraries]}
 
 
 @contextmanager

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster.commands import records
 from cluster.playground_driver import ORCH, Playground, Result
-from cluster.test_audit import records
 from gateway.clients import DockerCli
 
 pytestmark = pytest.mark.long

@@ -11,8 +11,7 @@ import pytest
 
 import orch
 from cluster.playground_driver import Playground
-from gateway.clients import ApiClient, DockerCli
-from gateway.test_tls import user_env
+from gateway.clients import ApiClient, DockerCli, user_env
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_TMPFS, PUBLISH_MODE_HOST, PortConfig
 

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, wait_for
-from gateway.clients import CACHE, ApiClient, DockerCli
-from gateway.test_tls import user_env
+from gateway.clients import CACHE, ApiClient, DockerCli, user_env
 from orch_proto.version import VERSION
 
 SERVER = 'FROM test:1\nEXPOSE 80\nVOLUME /data\nSTOPSIGNAL KILL\nCMD ["httpd", "-f", "-h", "/etc"]\n'

@@ -11,8 +11,7 @@ import pytest
 
 import orch
 from cluster.playground_driver import Playground
-from gateway.clients import DockerCli
-from gateway.test_tls import user_env
+from gateway.clients import DockerCli, user_env
 from orch._node_calls import ask_nodes
 from orch_proto.node_pb2 import NodeCall
 

@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from cluster.node_registry import registry_on_first_node
 from cluster.playground_driver import Playground, wait_for
-from gateway.clients import ApiClient, DockerCli
+from gateway.clients import ApiClient, DockerCli, past
 from orch import LocalSockets, Principal, UserRole
 from unit.images.archives import entry, tar
 from unit.images.registries import DOCKER_REGISTRY
 
 pytestmark = pytest.mark.long
-
-
-def past(api: ApiClient, since: float, **filters: list[str]) -> list[Any]:
-    lines = api.request("GET", "/events", since=since, until=time.time(), filters=filters).body.splitlines()
-    return [json.loads(line) for line in lines]
 
 
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="docker-registry is not installed")

@@ -15,7 +15,7 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from gateway.clients import DockerCli
-from gateway.test_stacks import STACK as DOCKER_STACK
+from gateway.sample_stack import STACK as DOCKER_STACK
 from orch import FailedPrecondition, LocalSockets, NotFound, PermissionDenied, Principal, StackFileError, UserRole
 from orch_cli.dispatch import Invocation, dispatch
 from orch_gateway.web.actions import Changed

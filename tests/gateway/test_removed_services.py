@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import Playground, Result, wait_for
-from gateway.clients import DockerCli
-from gateway.test_tls import user_env
+from gateway.clients import DockerCli, user_env
 
 PORT = "8099:80"
 Command = Callable[..., Result]

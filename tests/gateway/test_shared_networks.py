@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import Playground
-from gateway.clients import DockerCli
-from gateway.test_tls import user_env
+from gateway.clients import DockerCli, user_env
 
 pytestmark = pytest.mark.long
 

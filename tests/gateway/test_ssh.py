@@ -18,21 +18,15 @@ from pathlib import Path
 import pytest
 
 import orch
+from cluster.commands import dial, exchange, forwarding
 from cluster.playground_driver import COMMAND_TIMEOUT_S, ORCH, Playground, Result, wait_for
-from cluster.test_task_ports import dial, exchange, forwarding
-from gateway.clients import CACHE, DockerCli
+from gateway.clients import CACHE, SERVE, USERS, DockerCli
 
 pytestmark = pytest.mark.long
 
 PORT = 18022
 REPOSITORY = Path(__file__).resolve().parents[2]
 STACK = "services: {web: {image: 'test:1', init: true, command: [sh, -c, 'echo started; sleep 600']}}"
-# sshd gets its own users. `ann` is root under another name, and `bob` is not.
-SERVE = """
-mount --bind passwd /etc/passwd && mkdir -p /run/sshd
-LD_LIBRARY_PATH=$(echo {prefix}/usr/lib/*-linux-*) exec {prefix}/usr/sbin/sshd -D -f $PWD/sshd_config -E $PWD/log
-"""
-USERS = "ann:*:0:0::/:/bin/sh\nbob:*:4711:4711::/:/bin/sh\nbare:*:0:0::/:/bin/sh\nsshd:*:4712:4712::/:/bin/false\n"
 SERVER_CONFIG = """
 ListenAddress 127.0.0.1:{port}
 HostKey {folder}/key

@@ -8,8 +8,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from cluster.commands import records
 from cluster.playground_driver import Playground, wait_for
-from cluster.test_audit import records
 from gateway.clients import ApiClient, installed_client
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub

@@ -8,18 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from cluster.commands import records
 from cluster.playground_driver import Playground
-from cluster.test_audit import records
-from gateway.clients import DockerCli
-
-
-def user_env(playground: Playground, folder: Path, name: str, *options: str) -> dict[str, str]:
-    """Creates a user as the documentation says, and returns the variables for docker."""
-    env = {"XDG_CONFIG_HOME": str(folder)}
-    context = playground.orch("cluster", "user", "add", name, *options, "--output", "-").stdout
-    playground.orch("context", "import", name, "-", stdin=context, env=env)
-    lines = playground.orch("context", "docker-env", name, str(folder / name), env=env).stdout.splitlines()
-    return dict(line.removeprefix("export ").split("=") for line in lines) | {"NO_PROXY": "*"}
+from gateway.clients import DockerCli, user_env
 
 
 def test_certificate_decides_the_rights(playground: Playground, docker: DockerCli, tmp_path: Path) -> None:

@@ -18,8 +18,7 @@ import pytest
 
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
-from gateway.clients import installed_client
-from gateway.test_examples import host_program
+from gateway.clients import host_program, installed_client
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,34 +10,23 @@ from pathlib import Path
 import pytest
 
 from cluster.old_release import NEXT_VERSION
-from cluster.playground_driver import wait_for
 from guest.hosts import Host, booted
+from guest.installed_site import (
+    INSTALL,
+    _wait_for_nodes,
+    _wait_for_site,
+    assert_only_data_is_left,
+    start_site,
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
-LIMIT_S = 300
 #: On systemd-analyze's scale from 0 to 100.
 MAX_EXPOSURE = 63
-INSTALL = "umask 027 && chmod -R o-rwx orch && orch/deploy/install.sh"
 SHELL_FILES = (
     "/usr/local/share/man/man1/orch.1 /usr/local/share/bash-completion/completions/orch "
     "/usr/local/share/zsh/site-functions/_orch /etc/fish/completions/orch.fish"
 )
-DOCKERFILE = """\
-FROM scratch
-COPY busybox /bin/busybox
-RUN ["/bin/busybox", "sh", "-c", "/bin/busybox --install -s /bin; echo hello >/index.html"]
-"""
-WEB = """\
-services:
-  web:
-    image: box:1
-    init: true
-    command: [httpd, -f, -p, "80", -h, /]
-    ports: ["8080:80"]
-    x-orch: {routes: [site.test]}
-    deploy: {mode: global, resources: {limits: {memory: 64M}}}
-"""
 PRIVILEGED = """\
 services:
   tool:
@@ -77,18 +65,6 @@ def install(host: Host) -> None:
     host.write("/etc/systemd/system/orchd.service.d/override.conf", "[Service]\nEnvironment=ORCHD_ALLOW=privileged\n")
     assert "orch cluster init" in host.run(f"{INSTALL} && test -S /run/orch/orchd.sock")
     _assert_usable_without_root(host)
-
-
-def start_site(host: Host, busybox: Path) -> None:
-    host.check_out()
-    host.run(INSTALL)
-    host.run("orch cluster init")
-    _wait_for_nodes(host, "Ready")
-    host.run("mkdir box && cat >box/busybox && chmod 755 box/busybox", stdin=busybox.read_bytes())
-    host.write("box/Dockerfile", DOCKERFILE)
-    host.write("web.yml", WEB)
-    host.run("orch build -t box:1 box && orch deploy --name site web.yml")
-    _wait_for_site(host)
 
 
 def upgrade(host: Host) -> None:
@@ -181,40 +157,9 @@ def remove(manager: Host, worker: Host) -> None:
         assert_only_data_is_left(host)
 
 
-def assert_only_data_is_left(host: Host) -> None:
-    state = host.run(
-        "ps -eo args; cat /proc/mounts /etc/passwd /etc/group; ip link; nft list tables; systemctl --all; "
-        "find /sys/fs/cgroup -type d; find /etc /opt /run /tmp /usr/local; true"
-    )
-    names = ("orch", "orn-", "httpd", "haproxy -", "bin/docker", "docker.sock")
-    assert [line for line in state.splitlines() if any(name in line for name in names)] == []
-    host.run("test -d /var/lib/orch/volumes")
-
-
 STEPS = (join_behind_firewall, check_sandbox, restart_daemons, fill_run_directory, reboot_each, cut_power, remove)
 
 
 def _assert_usable_without_root(host: Host) -> None:
     host.run("usermod -aG orch admin && su - admin -c 'orch node info && cat /opt/orch/share/docs/README.md'")
     host.run(f"su - admin -c 'for file in {SHELL_FILES}; do grep -q deploy $file || exit; done'")
-
-
-def _wait_for_nodes(manager: Host, *statuses: str) -> None:
-    command = "orch node ls --format '{{.Status}}'"
-    wait_for(lambda: tuple(manager.run(command, check=False).split()) == statuses, f"nodes are {statuses}", LIMIT_S)
-
-
-def _wait_for_site(*hosts: Host) -> None:
-    """Waits until each host runs a web server and answers a client outside the cluster. The first is the manager."""
-
-    def serves(host: Host) -> bool:
-        # Several connections, so that the balancer also picks the other host's task.
-        curl = ["curl", "--silent", "--noproxy", "*", "--max-time", "10", *[f"http://{host.address}:8080/"] * 6]
-        curl += ["--insecure", "--resolve", f"site.test:443:{host.address}", *["https://site.test/"] * 2]
-        pages = subprocess.run(["nsenter", f"--net={host.namespace}", *curl], capture_output=True, check=False).stdout
-        return pages == b"hello\n" * 8
-
-    for host in hosts:
-        host.run("until pgrep httpd; do sleep 1; done", timeout_s=LIMIT_S)
-    _wait_for_nodes(hosts[0], *["Ready"] * len(hosts))
-    wait_for(lambda: all(map(serves, hosts)), "the published port and the route answer on every host", LIMIT_S)

@@ -14,7 +14,7 @@ from cluster import load
 from cluster.old_release import NEXT_VERSION
 from cluster.playground_driver import wait_for
 from guest.hosts import Host, booted
-from guest.test_rolling_reboot import PORT, deploy
+from guest.loaded_site import PORT, deploy
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
 

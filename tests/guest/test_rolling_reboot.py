@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 import time
 from pathlib import Path
 
@@ -13,22 +12,12 @@ import pytest
 from cluster import load
 from cluster.playground_driver import wait_for
 from guest.hosts import Host, booted
+from guest.loaded_site import PORT, deploy
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
-PORT = 8080
 REQUESTS_PER_S = 5
 SETTLE_S = 300
-STACK = f"""
-name: shop
-services:
-  web:
-    image: talker:1
-    init: true
-    ports: ["{PORT}:7"]
-    healthcheck: {{test: [CMD, /busybox, nc, 127.0.0.1, "7", -e, /busybox, "true"], interval: 5s, timeout: 30s}}
-    deploy: {{replicas: 6}}
-"""
 
 
 def install(host: Host) -> None:
@@ -46,16 +35,6 @@ def form_cluster(hosts: list[Host]) -> None:
     for host in others:
         host.run(f"orch cluster join --token {token.strip()} {first.address}", check=False)
     wait_for(lambda: has_three_managers(first), "three managers", SETTLE_S)
-
-
-def deploy(host: Host, busybox: Path) -> None:
-    talker = host.directory / "talker"
-    subprocess.run(["cc", "-O1", "-static", "-o", talker, Path(load.__file__).with_name("talker.c")], check=True)
-    for name, program in (("talker", talker), ("busybox", busybox)):
-        host.run(f"install -D /dev/stdin image/{name}", stdin=program.read_bytes())
-    host.write("image/Dockerfile", 'FROM scratch\nCOPY busybox talker /\nCMD ["/talker"]\n')
-    host.write("stack.yml", STACK)
-    host.run("orch image build --tag talker:1 image && orch deploy stack.yml")
 
 
 def has_three_managers(host: Host) -> bool:

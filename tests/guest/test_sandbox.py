@@ -9,7 +9,7 @@ import pytest
 
 from cluster.playground_driver import wait_for
 from guest.hosts import Host, booted
-from guest.test_installation import LIMIT_S, start_site
+from guest.installed_site import LIMIT_S, start_site
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 

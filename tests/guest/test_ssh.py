@@ -11,7 +11,7 @@ import pytest
 
 from gateway.clients import installed_client
 from guest.hosts import Host, booted
-from guest.test_installation import DOCKERFILE
+from guest.installed_site import DOCKERFILE
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.playground_driver import wait_for
 from guest.hosts import booted
-from guest.test_installation import DOCKERFILE, LIMIT_S, assert_only_data_is_left
+from guest.installed_site import DOCKERFILE, LIMIT_S, assert_only_data_is_left
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 

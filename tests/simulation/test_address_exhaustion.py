@@ -3,7 +3,7 @@
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from simulation.cluster import service, stack
-from simulation.test_deploy_changes import deployed
+from simulation.shop_rig import deployed
 from simulation.virtual_time import run
 
 

@@ -8,7 +8,7 @@ from collections import deque
 
 from orch_proto.objects_pb2 import Service, Task
 from simulation.cluster import service, stack
-from simulation.test_node_failure import running_cluster
+from simulation.node_rig import running_cluster
 from simulation.virtual_time import run
 
 

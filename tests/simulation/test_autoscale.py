@@ -27,13 +27,11 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import InvalidArgument, OrchError, PolicyRefusal
-from simulation.test_deploy_changes import ONE_PER_NODE, V2, Cluster, shop
-from simulation.test_events import story
-from simulation.test_idleness import HOST, PERIOD_S, ROUTE
-from simulation.test_manager_simulation import set_drained
-from simulation.test_pods import member
-from simulation.test_stack_rollback import roll_back
-from simulation.test_status import problems
+from simulation.idle_rig import HOST, PERIOD_S, ROUTE
+from simulation.pod_rig import member
+from simulation.random_events import set_drained
+from simulation.reports import problems, story
+from simulation.shop_rig import ONE_PER_NODE, V2, Cluster, roll_back, shop
 from simulation.virtual_time import run
 
 CALM_S = 60

@@ -26,11 +26,10 @@ from orch_proto.objects_pb2 import Stack, Task
 from orch_proto.specs_pb2 import ClusterSpec, Quota, StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from simulation.agents import SimulatedAgent
+from simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
 from simulation.cluster import service
-from simulation.test_deploy_changes import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, Cluster, deployed, shop
-from simulation.test_manager_simulation import set_drained
-from simulation.test_releases import request
-from simulation.test_waits import _virtual_clocks, client  # noqa: F401 - a fixture
+from simulation.random_events import set_drained
+from simulation.shop_rig import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, Cluster, deployed, request, shop
 from simulation.virtual_time import run
 from tiers import promised
 

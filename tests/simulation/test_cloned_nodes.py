@@ -9,7 +9,7 @@ import pytest
 from orch_manager.dispatcher.session import AgentSession
 from orch_rpc.errors import FailedPrecondition
 from simulation.cluster import SimulatedCluster
-from simulation.test_volume_affinity import simulated
+from simulation.volume_rig import simulated
 
 ORIGINAL, OTHER = "192.0.2.1", "192.0.2.2"
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 from google.protobuf import text_format
@@ -14,73 +12,30 @@ from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_model.labels import is_listed
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan, UpdateRequest
+from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task
-from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.errors import FailedPrecondition
-from simulation.cluster import MIB, SimulatedCluster, service, stack
+from simulation.cluster import MIB, service, stack
+from simulation.shop_rig import (
+    FIRST,
+    GLOBAL,
+    JOB,
+    LABEL,
+    LARGE,
+    NOWHERE,
+    ONE_PER_NODE,
+    ROLL_BACK,
+    START_FIRST,
+    TWO,
+    V2,
+    deployed,
+    shop,
+    with_extras,
+)
 from simulation.virtual_time import run
 
-V2 = 'task {container {env: "V=2"}}'
-FIRST = 'task {placement {constraints: "node.id==node0"}}'
 SECOND = 'task {placement {constraints: "node.id==node1"}}'
-NOWHERE = 'task {placement {constraints: "node.labels.disk==ssd"}}'
-ONE_PER_NODE = "task {placement {max_replicas_per_node: 1}}"
-START_FIRST = "update {order: UPDATE_ORDER_START_FIRST}"
-ROLL_BACK = "update {failure_action: FAILURE_ACTION_ROLLBACK progress_deadline_ms: 3000}"
-LARGE = f"task {{resources {{reservations {{memory_bytes: {600 * MIB}}}}}}}"
-LABEL = 'annotations {labels {key: "a" value: "b"}}'
-GLOBAL = "mode {global {}}"
-JOB = "mode {global_job {}}"
-TWO = "mode {replicated {replicas: 2}}"
 GRACE = "task {disconnect_grace_ms: 9000}"
-
-
-def shop(fields: str = "") -> StackSpec:
-    """A stack with three replicas of one service, changed by ``fields`` in protobuf's text format."""
-    web = service("web", 3)
-    web.update.parallelism, web.update.max_failure_ratio, web.rollback.monitor_ms = 1, 0, 100
-    if JOB in fields:
-        web.ClearField("update")
-        web.ClearField("rollback")
-    return stack(text_format.Merge(fields, web))
-
-
-class Cluster(SimulatedCluster):
-    """Three nodes; each change gets time to settle."""
-
-    @property
-    def web(self) -> Service:
-        return self.store.find(Service, name="shop_web")[0]
-
-    def running(self) -> dict[str, str]:
-        return {task.id: task.node_id for task in self.store.all(Task) if task.status.state == task_states.RUNNING}
-
-    def counts(self) -> list[int]:
-        return [len(self.store.all(Network)), len(self.store.all(Secret)), len(self.store.all(Config))]
-
-    async def deploy(self, spec: StackSpec) -> None:
-        await self.apply(spec)
-        await asyncio.sleep(15)
-
-    async def roll_back(self) -> None:
-        request = UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id="shop_web", rollback=True)
-        await self.manager.control._objects.update(request)
-        await asyncio.sleep(15)
-
-
-@asynccontextmanager
-async def deployed(*specs: StackSpec) -> AsyncIterator[Cluster]:
-    cluster = Cluster(1)
-    await cluster.start()
-    try:
-        await asyncio.sleep(2)
-        for spec in specs:
-            await cluster.deploy(spec)
-        yield cluster
-        assert not cluster.invariants.broken
-    finally:
-        await cluster.finish()
 
 
 @pytest.mark.parametrize(
@@ -205,17 +160,6 @@ def test_a_version_number_is_never_given_to_another_template() -> None:
             assert cluster.web.spec_version == 3
 
     run(scenario())
-
-
-def with_extras(content: bytes = b"one") -> StackSpec:
-    """The stack with a secret, a config and a second network."""
-    spec = shop(
-        'task {networks {target: "back"} container {secrets {secret_name: "key"} configs {config_name: "settings"}}}'
-    )
-    spec.networks.add().annotations.name = "back"
-    spec.secrets.add(data=content).annotations.name = "key"
-    spec.configs.add(data=content).annotations.name = "settings"
-    return spec
 
 
 @pytest.mark.promise

@@ -16,7 +16,7 @@ from orch_proto.types_pb2 import (
     UpdateOrder,
 )
 from simulation.cluster import service
-from simulation.test_jobs import JobCluster
+from simulation.job_rig import JobCluster
 from simulation.virtual_time import run
 
 

@@ -24,8 +24,8 @@ from orch_proto.objects_pb2 import Cluster
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_VOLUME
 from orch_rpc.errors import FailedPrecondition
 from simulation.cluster import SimulatedCluster
-from simulation.test_node_failure import DOWN_S
-from simulation.test_volume_affinity import copies, database, deploy, places, set_node2, simulated
+from simulation.node_rig import DOWN_S
+from simulation.volume_rig import copies, database, deploy, places, set_node2, simulated
 
 IMPORT, MOVE = VolumeTransfer.KIND_IMPORT, VolumeTransfer.KIND_MOVE
 REMOVAL = "orch volume rm --node node2 data"

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,13 +15,14 @@ from orch_manager.store.transaction import Transaction
 from orch_model.events import describe_event
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ClusterEvent, EventsRequest, Filter, ObjectEventsRequest
+from orch_proto.control_pb2 import ClusterEvent, EventsRequest, Filter, ObjectEventsRequest
 from orch_proto.dispatcher_pb2 import TaskStatusUpdate
 from orch_proto.objects_pb2 import Task
 from orch_rpc.audit import AuditEntry, recording_to
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from simulation.cluster import SimulatedCluster, service, stack
+from simulation.reports import read, story
 from simulation.virtual_time import run
 
 TRACEBACK = "Traceback (most recent call last):\nKeyError: 'hunter2'"
@@ -42,19 +42,6 @@ async def shop(directory: Path, replicas: int = 2) -> AsyncIterator[SimulatedClu
         yield cluster
     finally:
         await cluster.finish()
-
-
-async def read(cluster: SimulatedCluster, prefix: str = "", **options: Any) -> list[ClusterEvent]:
-    async def call() -> list[ClusterEvent]:
-        calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, stack_prefix=prefix))
-        return [event async for event in cluster.manager.control._events.events(EventsRequest(**options))]
-
-    return [event for event in await asyncio.create_task(call()) if event.action]
-
-
-async def story(cluster: SimulatedCluster, prefix: str = "", **options: Any) -> list[str]:
-    events = await read(cluster, prefix, min_level=EVENT_LEVEL_CHANGE, **options)
-    return [f"{event.object_name} {describe_event(event)}" for event in events]
 
 
 async def restart(cluster: SimulatedCluster) -> None:

@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 
-from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import NodePolicies, Protection
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
@@ -20,14 +19,12 @@ from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_rpc.authorization import calling_as, current_call
-from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
+from orch_rpc.callers import LOCAL
 from orch_rpc.errors import InvalidArgument, PermissionDenied, PolicyRefusal
-from simulation.cluster import SimulatedCluster, service, stack
+from simulation.cluster import service, stack
+from simulation.grant_rig import DEPLOYER, LIMITED, SERVICE, GrantCluster
 from simulation.virtual_time import run
 
-DEPLOYER = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY)
-LIMITED = Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop")
-SERVICE = types.OBJECT_KIND_SERVICE
 DISK = VolumeSpec(annotations={"name": "disk"}, driver_options={"type": "ext4", "device": "/dev/sda1"})
 
 
@@ -49,29 +46,6 @@ def shop() -> StackSpec:
     spec.secrets.add(data=b"one").annotations.name = "shop_key"
     spec.volumes.add().annotations.name = "shop_data"
     return spec
-
-
-class GrantCluster(SimulatedCluster):
-    async def call(self, caller: Caller, method: str, request: Any) -> Any:
-        calling_as(caller, f"Control/{method}")
-        return await getattr(self.manager.control, method)(request, None)
-
-    async def deploy(self, caller: Caller, spec: StackSpec, **fields: Any) -> Any:
-        return await self.call(caller, "ApplyStack", control.ApplyStackRequest(spec=spec, **fields))
-
-    async def set_policy(self, **rules: Any) -> None:
-        spec: Any = {"cluster": {"policy": rules}}
-        await self.call(LOCAL, "Update", control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id="cluster", spec=spec))
-
-    async def update(self, caller: Caller, name: str, **fields: Any) -> None:
-        await self.call(caller, "Update", control.UpdateRequest(kind=SERVICE, id=name, **fields))
-
-    def stored(self, name: str) -> ServiceSpec:
-        spec: ServiceSpec = copy.deepcopy(resolve(self.store, Service, name).spec)
-        return spec
-
-    def task(self, name: str) -> Task:
-        return [task for task in self.store.all(Task) if task.service_name == name][-1]
 
 
 def simulated(scenario: Callable[[GrantCluster], Awaitable[None]]) -> Callable[[], None]:

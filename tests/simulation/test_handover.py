@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
 import pytest
 
-from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest
-from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, Node, Task
+from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, StackSpec
 from simulation.cluster import service
-from simulation.test_deploy_changes import (
+from simulation.shop_rig import (
     FIRST,
     GLOBAL,
     LARGE,
@@ -25,9 +23,13 @@ from simulation.test_deploy_changes import (
     START_FIRST,
     TWO,
     V2,
+    VOLUME,
     Cluster,
+    History,
     deployed,
     shop,
+    spread,
+    web_tasks,
 )
 from simulation.virtual_time import run
 
@@ -41,37 +43,8 @@ ALL_AT_ONCE = "update {parallelism: 0}"
 BACK_FIRST = "rollback {order: UPDATE_ORDER_START_FIRST}"
 ZONES = 'task {placement {preferences {spread_descriptor: "node.labels.zone"}}}'
 HOST_PORT = "endpoint {ports {target_port: 80 published_port: 80 mode: PUBLISH_MODE_HOST}}"
-VOLUME = 'task {container {mounts {type: MOUNT_TYPE_VOLUME source: "data" target: "/data"}}}'
 SHORT_DEADLINE = "update {progress_deadline_ms: 20000}"
 TRAEFIK = 'annotations {labels {key: "traefik.http.services.web.loadbalancer.server.port" value: "80"}}'
-
-
-def web_tasks(cluster: Cluster) -> list[Task]:
-    return list(cluster.store.find(Task, service_id=cluster.web.id))
-
-
-def spread(cluster: Cluster) -> Counter[str]:
-    return Counter(task.node_id for task in web_tasks(cluster) if task_states.is_serving(task))
-
-
-class History:
-    """The extremes of every state that the service's tasks go through."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.fewest_serving, self.most_in_slot = spread(cluster).total(), 1
-        #: For each task that was told to stop while it served, whether it waits for a proxy.
-        self.awaits_proxy: dict[str, bool] = {}
-        self._follower = asyncio.create_task(self._follow(cluster))
-
-    async def _follow(self, cluster: Cluster) -> None:
-        signal = cluster.store.signal()
-        while not signal.closed:
-            await signal.wait()
-            running = [task for task in web_tasks(cluster) if task.status.state == task_states.RUNNING]
-            slots = Counter(task.slot or task.node_id for task in running)
-            self.fewest_serving = min(self.fewest_serving, spread(cluster).total())
-            self.most_in_slot = max([self.most_in_slot, *slots.values()])
-            self.awaits_proxy |= {task.id: task.awaits_proxy for task in running if not task_states.should_run(task)}
 
 
 async def edit_node(cluster: Cluster, node_id: str, change: Callable[[Node], None], wait_s: float = 10) -> None:

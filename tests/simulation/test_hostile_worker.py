@@ -26,7 +26,7 @@ from orch_rpc.errors import FailedPrecondition
 from simulation import feed_rig
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.costs import assert_no_growth, lines_run
-from simulation.test_pods import PodCluster, member
+from simulation.pod_rig import PodCluster, member
 from simulation.virtual_time import LoopClock, run
 
 EARLIEST = -(2**63)

@@ -23,7 +23,7 @@ from orch_support.cancellation import TaskGroup
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 from timers import Timers
-from unit.agent.test_worker import ScriptedNode, assigned, make_node
+from unit.agent.worker_rig import ScriptedNode, assigned, make_node
 
 MINUTE_S = 60
 

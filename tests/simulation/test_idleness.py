@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from unittest import mock
 
@@ -17,97 +16,20 @@ from orch_proto.control_pb2 import (
     EVENT_LEVEL_CHANGE,
     ApplyStackRequest,
     ExecRequest,
-    ListTrafficRequest,
-    RouteTraffic,
     TaskCounts,
 )
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Cluster as ClusterObject
 from orch_proto.objects_pb2 import Task
-from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import CANARY_STAGE_WAITING
 from orch_rpc.authorization import calling_as
-from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
+from orch_rpc.callers import LOCAL
 from orch_rpc.errors import FailedPrecondition, NotFound
+from simulation.client_rig import client, listed, virtual_clocks  # noqa: F401 -- an automatic fixture
 from simulation.cluster import service
-from simulation.test_deploy_changes import V2, Cluster, shop
-from simulation.test_events import read
-from simulation.test_releases import request
-from simulation.test_status import keys_during
-from simulation.test_waits import _virtual_clocks, client, listed  # noqa: F401 -- an automatic fixture
-from simulation.virtual_time import run
-
-HOST = "shop.test"
-ROUTE = f"endpoint {{routes {{host: '{HOST}' port: 80}}}} "
-IDLE_S, PERIOD_S = 30, 5
-#: The longest time from the last request until a service is idle.
-ASLEEP_S = IDLE_S + 2 * PERIOD_S + 2
-
-
-def sleepy(fields: str = "") -> StackSpec:
-    return shop(f"{ROUTE} idle_after_ms: {IDLE_S * 1000} {fields}")
-
-
-class Routed(Cluster):
-    """Three nodes that report in every period."""
-
-    def __init__(self) -> None:
-        super().__init__(1)
-        #: What each node counts in each period. A node that is missing does not report.
-        self.counts: dict[str, list[RouteCounts]] = {agent.node_id: [] for agent in self.agents}
-
-    @property
-    def is_idle(self) -> bool:
-        return bool(self.web.idle_since_unix_ms)
-
-    def count(self, node_id: str = "node1", **figures: int) -> None:
-        self.counts[node_id].append(RouteCounts(service_id=self.web.id, host=HOST, **figures))
-
-    def hold(self, node_id: str = "node1") -> None:
-        self.manager.registry.traffic.record_requests(node_id, [self.web.id])
-
-    async def report(self) -> None:
-        while True:
-            await asyncio.sleep(PERIOD_S)
-            registry = self.manager.registry
-            for node_id in self.counts.keys() & registry.sessions.keys():
-                registry.traffic.record(node_id, TrafficReport(period_ms=PERIOD_S * 1000, counts=self.counts[node_id]))
-
-    async def fall_asleep(self) -> None:
-        await asyncio.sleep(ASLEEP_S)
-        assert self.is_idle
-        assert not self.store.find(Task, service_id=self.web.id)
-
-    async def stay_awake(self, seconds: float = 2 * ASLEEP_S) -> None:
-        for _ in range(int(seconds)):
-            assert not self.is_idle
-            await asyncio.sleep(1)
-
-    async def traffic(self, prefix: str = "", name: str = "") -> list[RouteTraffic]:
-        async def call() -> list[RouteTraffic]:
-            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, stack_prefix=prefix))
-            return list((await self.manager.control.ListTraffic(ListTrafficRequest(service=name), None)).routes)
-
-        return await asyncio.create_task(call())
-
-
-def simulate(scenario: Callable[[Routed], Awaitable[None]], state_dir: Path = Path("/nonexistent")) -> None:
-    async def whole() -> None:
-        cluster = Routed()
-        cluster.state_dir = state_dir
-        await cluster.start()
-        reports = asyncio.create_task(cluster.report())
-        try:
-            await asyncio.sleep(2)
-            await cluster.apply(sleepy())
-            await cluster.converge()
-            await scenario(cluster)
-            assert not cluster.invariants.broken
-        finally:
-            reports.cancel()
-            await cluster.finish()
-
-    run(whole())
+from simulation.idle_rig import ASLEEP_S, HOST, IDLE_S, PERIOD_S, ROUTE, Routed, simulate, sleepy
+from simulation.reports import keys_during, read
+from simulation.shop_rig import V2, request, shop
 
 
 def test_a_service_sleeps_and_wakes(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from simulation.cluster import service, stack
-from simulation.test_deploy_changes import Cluster, deployed
+from simulation.shop_rig import Cluster, deployed
 from simulation.virtual_time import run
 
 

@@ -9,8 +9,8 @@ from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Notification
 from orch_support.memory import _resident_pages
 from process_state import in_child
-from simulation.test_idleness import HOST, Routed, simulate
-from simulation.test_notifications import BAD, outside_of_cluster
+from simulation.idle_rig import HOST, Routed, simulate
+from simulation.notification_rig import BAD, outside_of_cluster
 from simulation.virtual_time import run
 
 pytestmark = pytest.mark.promise

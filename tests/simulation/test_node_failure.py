@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterable
 
 import pytest
 
@@ -13,13 +12,13 @@ from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Node, NodeState, Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import RestartCondition
 from simulation.cluster import SimulatedCluster, service, stack
+from simulation.node_rig import DOWN_S, ids, is_down, node, running_cluster
 from simulation.virtual_time import run
 
-DOWN_S = defaults.HEARTBEAT_PERIOD_MS * defaults.HEARTBEAT_GRACE_PERIODS / 1000
 DOWN_AFTER_ELECTION_S = defaults.HEARTBEAT_PERIOD_MS * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000
 
 
@@ -28,30 +27,6 @@ def web(replicas: int, *, grace_s: float = 0) -> StackSpec:
     spec = service("web", replicas)
     spec.task.disconnect_grace_ms = int(grace_s * 1000)
     return stack(spec)
-
-
-async def running_cluster(seed: int, spec: StackSpec, *, nodes: int = 2) -> SimulatedCluster:
-    cluster = SimulatedCluster(seed, nodes=nodes)
-    await cluster.start()
-    while any(item.status.state != NodeState.NODE_STATE_READY for item in cluster.store.all(Node)):  # noqa: ASYNC110 -- no one tells
-        await asyncio.sleep(0.1)
-    await cluster.apply(spec)
-    await cluster.converge()
-    return cluster
-
-
-def ids(tasks: Iterable[Task]) -> set[str]:
-    return {task.id for task in tasks}
-
-
-def node(cluster: SimulatedCluster, node_id: str = "node0") -> Node:
-    found = cluster.store.get(Node, node_id)
-    assert found is not None
-    return found
-
-
-def is_down(cluster: SimulatedCluster, node_id: str = "node0") -> bool:
-    return node(cluster, node_id).status.state == NodeState.NODE_STATE_DOWN
 
 
 async def backdate_outage(cluster: SimulatedCluster, time_ms: int) -> None:

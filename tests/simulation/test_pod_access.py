@@ -17,8 +17,8 @@ from orch_rpc.callers import LOCAL, Caller
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from simulation.cluster import stack
 from simulation.costs import lines_run
-from simulation.test_grants import DEPLOYER, LIMITED, SERVICE
-from simulation.test_pods import PodCluster, member, simulate, simulated
+from simulation.grant_rig import DEPLOYER, LIMITED, SERVICE
+from simulation.pod_rig import PodCluster, member, simulate, simulated
 
 pytestmark = pytest.mark.slow
 

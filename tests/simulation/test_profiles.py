@@ -7,8 +7,11 @@ import pytest
 
 import orch
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE
-from simulation.test_deploy_changes import deployed, shop
-from simulation.test_waits import client
+from simulation.client_rig import (
+    client,
+    virtual_clocks,  # noqa: F401 -- an automatic fixture
+)
+from simulation.shop_rig import deployed, shop
 from simulation.virtual_time import run
 
 STACK = b"""

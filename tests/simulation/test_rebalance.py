@@ -26,11 +26,10 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
 from orch_rpc.errors import NotFound, OrchError
 from simulation.cluster import service, stack
-from simulation.test_deploy_changes import START_FIRST, V2, Cluster, shop
-from simulation.test_grants import LIMITED
-from simulation.test_handover import VOLUME, History, spread, web_tasks
-from simulation.test_manager_simulation import random_event, set_drained
-from simulation.test_pods import member
+from simulation.grant_rig import LIMITED
+from simulation.pod_rig import member
+from simulation.random_events import random_event, set_drained
+from simulation.shop_rig import START_FIRST, V2, VOLUME, Cluster, History, shop, spread, web_tasks
 from simulation.virtual_time import run
 
 SIX = "mode {replicated {replicas: 6}}"

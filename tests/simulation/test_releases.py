@@ -3,38 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
-from orch_manager.state.objects import copy_spec
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import Spec, UpdateRequest
-from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition
-from simulation.test_deploy_changes import LABEL, NOWHERE, ROLL_BACK, V2, Cluster, deployed, shop
+from simulation.shop_rig import (
+    BROKEN,
+    LABEL,
+    NOWHERE,
+    ROLL_BACK,
+    V2,
+    V3,
+    deployed,
+    edit,
+    environment,
+    request,
+    shop,
+)
 from simulation.virtual_time import run
 
-BROKEN = 'task {container {env: "BROKEN=1"}}'
-V3 = 'task {container {env: "V=3"}}'
 CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE}"
-
-
-async def request(cluster: Cluster, name: str = "shop_web", *, wait_s: float = 15, **fields: object) -> None:
-    update = UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id=name, **fields)  # type: ignore[arg-type]
-    await cluster.manager.control._objects.update(update)
-    await asyncio.sleep(wait_s)
-
-
-async def edit(cluster: Cluster, change: Callable[[ServiceSpec], object]) -> None:
-    """Sends the whole spec back, as Docker's client does."""
-    spec = copy_spec(cluster.web.spec)
-    change(spec)
-    await request(cluster, spec=Spec(service=spec))
-
-
-def environment(cluster: Cluster) -> list[str]:
-    return list(cluster.web.spec.task.container.env)
 
 
 @pytest.mark.parametrize("failed", [BROKEN, BROKEN + CONTINUE, NOWHERE])

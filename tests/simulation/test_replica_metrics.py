@@ -12,8 +12,8 @@ from orch_manager.state import task_states
 from orch_manager.state.census import Census
 from orch_proto.types_pb2 import RestartCondition
 from simulation.cluster import SimulatedCluster
-from simulation.test_container_placement import run, set_state
-from simulation.test_volume_affinity import database, deploy, simulated
+from simulation.container_rig import run, set_state
+from simulation.volume_rig import database, deploy, simulated
 
 
 def replicas(cluster: SimulatedCluster, name: str) -> tuple[float, ...]:

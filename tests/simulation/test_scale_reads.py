@@ -25,10 +25,10 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import WatchRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, Service, Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TASK_STATE_FAILED, TaskState
+from simulation.client_rig import _Control
 from simulation.costs import assert_no_growth, lines_run
 from simulation.filled_store import REPLICAS, fill, id_of
 from simulation.memory_engine import MemoryEngine, SharedLog
-from simulation.test_waits import _Control
 from simulation.virtual_time import run
 
 WEB = id_of("team0_web0")

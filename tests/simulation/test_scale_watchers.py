@@ -19,8 +19,7 @@ from orch_proto.objects_pb2 import Service, Task
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.costs import assert_no_growth, lines_run
 from simulation.virtual_time import run
-from unit.store.test_records import write
-from unit.store.test_state_properties import no_engine
+from unit.store.objects import no_engine, write
 
 
 def look_after_a_failure(other_tasks: int) -> Counter[str]:

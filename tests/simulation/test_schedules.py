@@ -25,10 +25,9 @@ from orch_proto.types_pb2 import (
 )
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from simulation.cluster import service
-from simulation.test_events import read
-from simulation.test_jobs import JobCluster, job
-from simulation.test_notifications import GOOD, Outside
-from simulation.test_status import snapshot
+from simulation.job_rig import JobCluster, job
+from simulation.notification_rig import GOOD, Outside
+from simulation.reports import read, snapshot
 from simulation.virtual_time import run
 
 

@@ -18,7 +18,7 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from simulation.cluster import service, stack
-from simulation.test_deploy_changes import Cluster, deployed
+from simulation.shop_rig import Cluster, deployed
 from simulation.virtual_time import run
 
 PUBLIC = "proxy_default"

@@ -18,17 +18,13 @@ from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN
 from orch_rpc.errors import OrchError
 from simulation import bare_loops
-from simulation.test_deploy_changes import FIRST, GLOBAL, V2, Cluster, deployed, shop
+from simulation.shop_rig import FIRST, GLOBAL, V2, Cluster, deployed, programs, shop
 from simulation.virtual_time import LoopClock, run
 
 ONE = "mode {replicated {replicas: 1}}"
 SLOW_STOP = "task {container {stop_grace_ms: 90000}}"
 DELAY = "task {restart {delay_ms: 20000 max_delay_ms: 20000}}"
 HOUR_MS = 3_600_000
-
-
-def programs(cluster: Cluster) -> list[str]:
-    return [task_id for agent in cluster.agents for task_id in agent.running()]
 
 
 def step_clock(monkeypatch: pytest.MonkeyPatch, offset_ms: int) -> None:

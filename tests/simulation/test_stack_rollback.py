@@ -14,9 +14,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_REPLACE,
     ApplyStackRequest,
-    ApplyStackResponse,
     DiffStackRequest,
-    StackRollback,
 )
 from orch_proto.dispatcher_pb2 import ImageNames, WantedImagesRequest
 from orch_proto.objects_pb2 import ReleaseOutcome, Secret, Service, Stack
@@ -25,17 +23,21 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound
 from simulation.cluster import service
-from simulation.test_deploy_changes import LABEL, ROLL_BACK, V2, Cluster, deployed, shop, with_extras
-from simulation.test_releases import BROKEN, V3, edit, environment
+from simulation.shop_rig import (
+    BROKEN,
+    LABEL,
+    ROLL_BACK,
+    V2,
+    V3,
+    Cluster,
+    deployed,
+    edit,
+    environment,
+    roll_back,
+    shop,
+    with_extras,
+)
 from simulation.virtual_time import run
-
-
-async def roll_back(cluster: Cluster, to: int = 0, *, force: bool = False, request_id: str = "") -> ApplyStackResponse:
-    rollback = StackRollback(to_version=to, force=force)
-    request = ApplyStackRequest(spec=StackSpec(name="shop"), rollback=rollback, request_id=request_id)
-    response = await cluster.manager.control._stacks.apply(request)
-    await asyncio.sleep(15)
-    return response
 
 
 def outcomes(cluster: Cluster) -> list[str]:

@@ -1,13 +1,11 @@
 """What `find_problems` says about the states that a real manager produces."""
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
-from orch_model.status.problems import ClusterProblem, Severity, find_problems
-from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_model.status.problems import Severity
+from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import (
     FAILURE_ACTION_ROLLBACK,
@@ -16,36 +14,10 @@ from orch_proto.types_pb2 import (
     TASK_STATE_COMPLETE,
     TASK_STATE_FAILED,
 )
-from simulation.cluster import SimulatedCluster, service, stack
-from simulation.test_deploy_changes import deployed
+from simulation.cluster import service, stack
+from simulation.reports import keys_during, problems
+from simulation.shop_rig import deployed
 from simulation.virtual_time import run
-
-
-def snapshot(cluster: SimulatedCluster) -> Snapshot:
-    store = cluster.store
-    return Snapshot(
-        cluster.manager.registry.clock.unix_ms(),
-        nodes={each.id: each for each in store.all(Node)},
-        stacks={each.id: each for each in store.all(Stack)},
-        services={each.id: each for each in store.all(Service)},
-        tasks={each.id: each for each in store.all(Task)},
-    )
-
-
-def problems(cluster: SimulatedCluster) -> dict[str, ClusterProblem]:
-    return {each.key: each for each in find_problems(snapshot(cluster))}
-
-
-async def keys_during(
-    cluster: SimulatedCluster, seconds: int, tick: Callable[[int], object] = id
-) -> set[frozenset[str]]:
-    """Returns every set of keys that occurs."""
-    seen = set()
-    for step in range(seconds * 10):
-        tick(step)
-        await asyncio.sleep(0.1)
-        seen.add(frozenset(problems(cluster)))
-    return seen
 
 
 def broken(name: str = "web", replicas: int = 3) -> ServiceSpec:

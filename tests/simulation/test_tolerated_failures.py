@@ -9,7 +9,7 @@ import pytest
 from orch._convergence.evaluation import ServiceConvergence, evaluate_service
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
-from simulation.test_deploy_changes import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop
+from simulation.shop_rig import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop
 from simulation.virtual_time import run
 
 CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE progress_deadline_ms: 3000}"

@@ -21,7 +21,7 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from simulation.cluster import MIB, SimulatedCluster
-from simulation.test_volume_affinity import database, deploy, places, simulated, tasks
+from simulation.volume_rig import database, deploy, places, simulated, tasks
 
 MOVE = Plan("cannot move", ("data",), "node2", "node1", force=False)
 

@@ -4,31 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 from google.protobuf import text_format
 
 import orch
 from orch._convergence.wait import last_progress
-from orch_cli.output.services import replicas_text
 from orch_cli.output.tasks import task_reason
-from orch_docker.service_to_docker import service_status_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
-from orch_model.services.task_counts import count_tasks, down_nodes
-from orch_proto.objects_pb2 import Node, Task
+from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_ACTION_PAUSE, UPDATE_STATE_COMPLETED
-from orch_rpc.authorization import calling_as
-from orch_rpc.callers import LOCAL
+from simulation.client_rig import (
+    client,
+    listed,
+    virtual_clocks,  # noqa: F401 -- a fixture
+)
 from simulation.cluster import service, stack
-from simulation.test_deploy_changes import FIRST, GLOBAL, JOB, ONE_PER_NODE, START_FIRST, V2, Cluster, deployed, shop
-from simulation.test_pods import member
-from simulation.test_slots_and_clocks import programs
-from simulation.virtual_time import LoopClock, run
+from simulation.pod_rig import member
+from simulation.shop_rig import FIRST, GLOBAL, JOB, ONE_PER_NODE, START_FIRST, V2, Cluster, deployed, programs, shop
+from simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow
 
@@ -36,45 +32,6 @@ GRACE = "task {disconnect_grace_ms: 3600000}"
 NEVER_RESTARTS = "task {restart {condition: RESTART_CONDITION_NONE}}"
 ONE_JOB = "mode {replicated_job {total_completions: 1}}"
 CONVERGED = orch.Outcome.CONVERGED
-
-
-@pytest.fixture(autouse=True)
-def _virtual_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    def unix_ms() -> int:
-        return LoopClock(asyncio.get_running_loop()).unix_ms()
-
-    monkeypatch.setattr("orch._convergence.wait.TICK_S", 1)
-    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: unix_ms() / 1000)
-    for module in ("_convergence.wait", "_convergence.watch", "_convergence.removal", "_stacks"):
-        monkeypatch.setattr(f"orch.{module}.time", clock)
-    for module in ("_nodes", "_services", "_stacks"):
-        monkeypatch.setattr(f"orch.{module}.now_unix_ms", unix_ms)
-
-
-class _Control:
-    """Calls the manager's handlers in place of a gRPC stub."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-
-    def __getattr__(self, method: str) -> Callable[..., Any]:
-        def call(request: Any, **_: Any) -> Any:
-            calling_as(LOCAL, f"Control/{method}")
-            return getattr(self._cluster.manager.control, method)(request, SimpleNamespace(invocation_metadata=tuple))
-
-        return call
-
-
-def client(cluster: Cluster) -> orch.Client:
-    connection = cast("Any", SimpleNamespace(control=_Control(cluster), on_notice=print))
-    handles = {"services": orch.Services, "stacks": orch.Stacks, "nodes": orch.Nodes, "containers": orch.Containers}
-    return cast("orch.Client", SimpleNamespace(**{name: handle(connection) for name, handle in handles.items()}))
-
-
-def listed(cluster: Cluster) -> tuple[str, int]:
-    """Returns the replicas in `orch service ls`, and the running tasks in `docker service ls`."""
-    counts = count_tasks(cluster.web, cluster.store.all(Task), down_nodes(cluster.store.all(Node)))
-    return replicas_text(cluster.web, counts), service_status_document(cluster.web, counts)["RunningTasks"]
 
 
 def counted_by_docker(cluster: Cluster) -> int:

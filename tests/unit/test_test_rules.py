@@ -15,6 +15,8 @@ PROCESS_CALLS = re.compile(
     r"|(.*\.)?(setns|unshare|prctl)"
 )
 CLOCKS = re.compile(r".*\.(monotonic|perf_counter|process_time|time)(_ns)?\(\)")
+#: aiohttp has a module test_utils.
+TEST_MODULE = re.compile(r"\btest_(?!utils\b)")
 #: The files that may measure elapsed time, and why.
 STOPWATCHES = {
     "cluster/autoscale_run.py": "records the time axis of a plot",
@@ -30,7 +32,7 @@ STOPWATCHES = {
 
 
 def violations(source: str, *, may_measure: bool = False) -> list[str]:
-    """Returns the expressions that change the test's own process or measure elapsed time."""
+    """Returns the expressions that change the test's own process, measure elapsed time or import a test."""
     is_program = '\nif __name__ == "__main__":' in source
     found = []
     for statement in ast.parse(source).body:
@@ -43,10 +45,12 @@ def violations(source: str, *, may_measure: bool = False) -> list[str]:
                     found.append(f"{node.lineno}: preexec_fn is not safe in a process with threads")
                 case ast.BinOp(left, ast.Sub()) if not may_measure and CLOCKS.fullmatch(ast.unparse(left)):
                     found.append(f"{node.lineno}: {ast.unparse(node)} measures time, which belongs in tests/bench")
+                case ast.Import() | ast.ImportFrom() if TEST_MODULE.search(ast.unparse(node)):
+                    found.append(f"{node.lineno}: what tests share belongs in a support module")
     return found
 
 
-def test_no_test_changes_its_process_or_measures_time() -> None:
+def test_the_tests_follow_the_rules() -> None:
     """Only programs and functions that run in a child change their process, and only benchmarks measure time."""
     files = {str(path.relative_to(TESTS)): path for path in TESTS.rglob("*.py")}
     assert files.keys() >= STOPWATCHES.keys()
@@ -59,7 +63,14 @@ def test_no_test_changes_its_process_or_measures_time() -> None:
 
 
 @pytest.mark.parametrize(
-    "source", ["os.dup2(a, 3)", "libc.setns(a, 0)", "run(a, preexec_fn=b)", "assert time.monotonic() - start < 1"]
+    "source",
+    [
+        "from unit.test_a import b",
+        "os.dup2(a, 3)",
+        "libc.setns(a, 0)",
+        "run(a, preexec_fn=b)",
+        "assert time.monotonic() - start < 1",
+    ],
 )
 def test_violations_are_found(source: str) -> None:
     """The check can fail."""

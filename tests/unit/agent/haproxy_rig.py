@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import functools
 import json
 import os
 import shutil
 import socket
 import ssl
 from collections import Counter
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -36,6 +37,8 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
 from orch_runtime.keeper import ManagedProcess
+
+UPGRADE = {"Connection": "upgrade", "Upgrade": "websocket", "Sec-WebSocket-Key": "a" * 22 + "=="}
 
 
 def certificate_pem(*names: str, serial: int = 1) -> bytes:
@@ -285,3 +288,27 @@ async def running(directory: Path, **options: Any) -> AsyncIterator[Rig]:
             yield rig
     finally:
         await rig.close()
+
+
+def route(name: str, **fields: Any) -> Route:
+    host, slash, path = name.partition("/")
+    return Route(host=host, path=slash + path, port=0 if "redirect" in fields else 80, **fields)
+
+
+SHOP = route("shop.test")
+
+
+def with_rig(**options: Any) -> Callable[[Callable[[Rig], Awaitable[None]]], Callable[..., None]]:
+    def decorate(test: Callable[[Rig], Awaitable[None]]) -> Callable[..., None]:
+        async def run(directory: Path) -> None:
+            async with running(directory, **options) as rig:
+                await test(rig)
+
+        @functools.wraps(test)
+        def wrapper(tmp_path_factory: pytest.TempPathFactory) -> None:
+            asyncio.run(run(tmp_path_factory.mktemp("h")))  # a socket's path must be short
+
+        del wrapper.__wrapped__
+        return wrapper
+
+    return decorate

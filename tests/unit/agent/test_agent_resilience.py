@@ -23,7 +23,7 @@ from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_s
 from orch_rpc.identity import IdentityStore
 from polling import until
 from timers import Timers
-from unit.agent.test_image_collection import make_image
+from unit.agent.samples import make_image
 from unit.trust.servers import TestCluster
 
 _PROBE_WITH_MANY_DESCRIPTORS = """

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import os
 import re
 import shutil
 import signal
 import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 from unittest import TestCase
 from unittest.mock import patch
@@ -23,35 +20,8 @@ from orch_agent.ingress.desired import RouteKey
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.objects_pb2 import HostCertificate
-from orch_proto.types_pb2 import Route
 from polling import until
-from unit.agent.haproxy_rig import Rig, certificate_pem, read_head, running
-
-UPGRADE = {"Connection": "upgrade", "Upgrade": "websocket", "Sec-WebSocket-Key": "a" * 22 + "=="}
-
-
-def route(name: str, **fields: Any) -> Route:
-    host, slash, path = name.partition("/")
-    return Route(host=host, path=slash + path, port=0 if "redirect" in fields else 80, **fields)
-
-
-SHOP = route("shop.test")
-
-
-def with_rig(**options: Any) -> Callable[[Callable[[Rig], Awaitable[None]]], Callable[..., None]]:
-    def decorate(test: Callable[[Rig], Awaitable[None]]) -> Callable[..., None]:
-        async def run(directory: Path) -> None:
-            async with running(directory, **options) as rig:
-                await test(rig)
-
-        @functools.wraps(test)
-        def wrapper(tmp_path_factory: pytest.TempPathFactory) -> None:
-            asyncio.run(run(tmp_path_factory.mktemp("h")))  # a socket's path must be short
-
-        del wrapper.__wrapped__
-        return wrapper
-
-    return decorate
+from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, certificate_pem, read_head, route, with_rig
 
 
 @with_rig()

@@ -14,8 +14,7 @@ import pytest
 
 from orch_agent.ingress.process import is_port_free
 from polling import until
-from unit.agent.haproxy_rig import Rig, installed, read_head
-from unit.agent.test_haproxy import SHOP, UPGRADE, route, with_rig
+from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, installed, read_head, route, with_rig
 
 
 @with_rig(backends=1)

@@ -20,29 +20,13 @@ from orch_agent.image_jobs.gc import (
     ImageGarbageCollector,
     Watermarks,
 )
-from orch_images import digests, reference
-from orch_images.model import ConfigDocument, ImageConfig, write_config
+from orch_images import digests
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
+from unit.agent.samples import NOW_S, make_image
 
-NOW_S = 2_000_000_000.0
 MARKS = Watermarks(85, 80)
-
-
-def make_image(store: ImageStore, name: str, content: bytes, *, used_s: float) -> str:
-    """Creates a single-layer image that was last used the given number of seconds ago."""
-    stage = store.layers.stage()
-    (stage / "tree").mkdir()
-    (stage / "tree" / "file").write_bytes(content)
-    with store.ingesting():
-        layer = store.layers.adopt(stage / "tree", None)
-        document = ConfigDocument(ImageConfig(architecture="amd64"), (layer.diff_id,), (), "")
-        names = (reference.parse(name),) if name else ()
-        image_id = store.register(write_config(document), references=names).id
-    blob = store.root / "blobs" / "sha256" / digests.hex_of(image_id)
-    os.utime(blob, (NOW_S - used_s, NOW_S - used_s))
-    return image_id
 
 
 class GcHarness:

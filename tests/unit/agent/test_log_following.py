@@ -17,7 +17,7 @@ from orch_runtime.supervisor.log_writer import LogFile
 from orch_support.cancellation import TaskGroup
 from polling import until
 from timers import Timers
-from unit.agent.test_logs import line, options
+from unit.agent.samples import line, options
 
 
 @pytest.fixture(autouse=True)

@@ -3,27 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from pathlib import Path
 
-from orch_agent.task import log_reader
-from orch_agent.task.log_reader import LogEntry, LogReader, log_files, parse_record, stream_records
-from orch_proto import node_pb2 as calls
-
-
-def line(text: str, second: int, stream: str = "stdout") -> str:
-    return json.dumps({"log": text, "stream": stream, "time": f"2026-01-01T00:00:{second:02d}.5Z"}) + "\n"
-
-
-def options(**fields: object) -> calls.LogsOptions:
-    return calls.LogsOptions(**{"tail_lines": -1, **fields})  # type: ignore[arg-type]
-
-
-def read_records(path: Path, request: calls.LogsOptions) -> list[LogEntry]:
-    reader = LogReader(path)
-    found = list(log_reader.matching_records(reader, request))
-    reader.close()
-    return found
+from orch_agent.task.log_reader import LogReader, log_files, parse_record, stream_records
+from unit.agent.samples import line, options, read_records
 
 
 def test_rotated_files_are_read_oldest_first(tmp_path: Path) -> None:

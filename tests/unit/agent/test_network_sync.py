@@ -17,8 +17,8 @@ from orch_network import protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from unit.agent.samples import LOCAL_NODE
 
-LOCAL_NODE = LocalNode("a", "192.0.2.1")
 SPANNING = {"n1"}
 
 

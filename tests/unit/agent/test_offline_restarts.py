@@ -20,7 +20,7 @@ from orch_proto import types_pb2 as types
 from orch_support.cancellation import TaskGroup
 from orch_support.clock import now_unix_ms
 from unit.agent.scripted import play
-from unit.agent.test_worker import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
+from unit.agent.worker_rig import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
 
 NOW_MS = 1_000_000_000
 RUNNING, READY = types.TASK_STATE_RUNNING, types.TASK_STATE_READY

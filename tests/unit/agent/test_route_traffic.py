@@ -19,8 +19,7 @@ from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from polling import until
-from unit.agent.haproxy_rig import Rig, read_head
-from unit.agent.test_haproxy import SHOP, UPGRADE, route, with_rig
+from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, read_head, route, with_rig
 
 
 async def scrape(traffic: TrafficCounter) -> dict[str, float]:

@@ -8,7 +8,7 @@ import asyncio
 import io
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,8 +16,11 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from orch._convergence.evaluation import ServiceProgress
+from orch._convergence.wait import outcome_of
 from orch_cli import main
 from orch_cli.dispatch import Invocation, dispatch
+from orch_cli.output.waiting import EXIT_STATUS
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
 from orch_model.services.task_counts import count_tasks
@@ -288,3 +291,8 @@ def spec_of(fake: FakeControl) -> StackSpec:
     """Returns the most recently applied stack."""
     spec: StackSpec = fake.applied[-1].spec
     return spec
+
+
+def exit_status(services: Sequence[ServiceProgress]) -> int | None:
+    """Returns the exit status of a deploy that has reached this state, or None if it keeps waiting."""
+    return EXIT_STATUS.get(outcome_of(services))

@@ -21,17 +21,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState, UpdateState
 from orch_rpc.errors import NotFound
 from unit.cli.fake_control import CliResult, FakeControl, orch, serving, spec_of
-
-STACK = "name: shop\nservices:\n  web: {image: 'web:1', deploy: {replicas: 2}}\n  db: {image: 'db:1'}\n"
-RUNNING = TaskState.TASK_STATE_RUNNING
-
-
-async def all_run(fake: FakeControl) -> AsyncIterator[None]:
-    for service in fake.services():
-        for slot in range(1, service.spec.mode.replicated.replicas + 1):
-            fake.set_task(service, slot, TaskState.TASK_STATE_PREPARING, message="preparing")
-            yield
-            fake.set_task(service, slot, RUNNING)
+from unit.cli.running import RUNNING, STACK, all_run, one_crashes, run
 
 
 async def nothing_fits(fake: FakeControl) -> AsyncIterator[None]:
@@ -40,25 +30,6 @@ async def nothing_fits(fake: FakeControl) -> AsyncIterator[None]:
             why = "no suitable node (insufficient memory on 1 node)"
             fake.set_task(service, slot, TaskState.TASK_STATE_PENDING, message=why, notice=why, unschedulable=True)
     yield
-
-
-async def one_crashes(fake: FakeControl) -> AsyncIterator[None]:
-    for service in fake.services():
-        fake.set_task(service, 1, TaskState.TASK_STATE_FAILED, error="task: non-zero exit (3)")
-    yield
-
-
-def run(directory: Path, fake: FakeControl, *arguments: str, text: str = STACK) -> CliResult:
-    """Runs a command against ``fake`` with a stack file in ``directory``."""
-    (directory / "stack.yml").write_text(text)
-
-    async def scenario() -> CliResult:
-        async with serving(directory, fake) as host:
-            return await orch(
-                "--host", host, *(item.replace("FILE", str(directory / "stack.yml")) for item in arguments)
-            )
-
-    return asyncio.run(scenario())
 
 
 def test_deploy_waits_for_all_tasks(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import grpc
 from orch_proto.control_pb2 import ClusterEvent
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 from unit.cli.fake_control import FakeControl
-from unit.cli.test_commands import run
+from unit.cli.running import run
 
 
 class OneEvent(FakeControl):

@@ -20,7 +20,7 @@ from orch_model.builds.spec import Build
 from orch_proto import control_pb2
 from orch_proto.node_pb2 import RelayOutput
 from unit.cli.fake_control import FakeControl
-from unit.cli.test_commands import run
+from unit.cli.running import run
 
 Entry = tuple[str, bytes, str]
 ROOT = ("x", DIRTYPE, "")

@@ -18,7 +18,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import OutcomeUnknown
 from unit.cli.fake_control import FakeControl, serving
-from unit.cli.test_commands import all_run, run
+from unit.cli.running import all_run, run
 
 pytestmark = pytest.mark.slow
 

@@ -6,12 +6,7 @@ from orch_cli.dispatch import parse
 from orch_cli.errors import UsageError
 from orch_cli.service_flags.editing import build_spec
 from orch_proto.objects_pb2 import Network
-from orch_proto.specs_pb2 import ServiceSpec
-
-
-def built(words: str, stored: ServiceSpec | None = None) -> ServiceSpec:
-    _, arguments = parse("service", "create" if stored is None else "update", words.split(), "")
-    return build_spec(arguments, stored)[0]
+from unit.cli.running import built
 
 
 def test_switch_values_end_at_the_image() -> None:

@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import pytest
 
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.monitor import TaskMonitor
-from orch._convergence.wait import is_stuck, outcome_of
-from orch_cli.output.waiting import EXIT_STATUS
+from orch._convergence.wait import is_stuck
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
+from unit.cli.fake_control import exit_status
 
 EPOCH_S = 1_000_000
-
-
-def exit_status(services: Sequence[ServiceProgress]) -> int | None:
-    """Returns the exit status of a deploy that has reached this state, or None if it keeps waiting."""
-    return EXIT_STATUS.get(outcome_of(services))
 
 
 class Stack:

@@ -15,7 +15,7 @@ from orch_manager.control.stacks.route_ports import set_route_ports
 from orch_model.ingress.rules import mismatches
 from orch_proto.types_pb2 import HealthConfig, HttpCheck
 from orch_rpc.errors import InvalidArgument
-from unit.cli.test_service_flags import built
+from unit.cli.running import built
 from unit.compose.loading import container, load, service, service_problems
 
 

@@ -10,7 +10,7 @@ from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
 from orch_proto.specs_pb2 import ServiceSpec
-from unit.cli.test_service_flags import built
+from unit.cli.running import built
 from unit.compose.loading import load, problems
 
 STACK = "secrets: {key: {file: key}}\nservices:\n  web:\n    image: web\n    %s\n"

@@ -20,7 +20,7 @@ from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_FAILURE, Appl
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TASK_STATE_FAILED
 from simulation.wire_agent import WireAgent, web_stack
-from unit.manager.test_manager_process import attached, with_manager
+from unit.manager.process_rig import attached, with_manager
 
 pytestmark = pytest.mark.slow
 

@@ -2,6 +2,7 @@
 
 import base64
 import gzip
+import ipaddress
 import json
 import re
 import shutil
@@ -11,11 +12,17 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Self
 
+import pytest
 import urllib3
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import NameOID
 
 from free_ports import free_ports
 from orch_images.registry.settings import RegistrySettings, Settings
@@ -27,6 +34,7 @@ DEADLINE_S = 30.0
 PORTS_TRIED = 3
 USER = ("ann", "secret")
 _USER_BCRYPT = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW"
+needs_registry = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
 
 
 @dataclass
@@ -333,3 +341,24 @@ class FaultyRegistry:
             handler.wfile.write(b" " * 65536)
         if handler.command != "HEAD":
             handler.wfile.write(raw)
+
+
+def self_signed_certificate(directory: Path) -> tuple[Path, Path]:
+    """Creates a self-signed certificate for localhost."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
+    names = x509.SubjectAlternativeName([x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
+    now = datetime.now(UTC)
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
+        .not_valid_before(now - timedelta(hours=1))
+        .not_valid_after(now + timedelta(hours=1))
+        .add_extension(names, critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    paths = directory / "registry.pem", directory / "registry.key"
+    paths[0].write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+    paths[1].write_bytes(
+        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    )
+    return paths

@@ -16,8 +16,7 @@ from orch_images.registry.credentials import Credentials
 from orch_images.registry.errors import RegistryUnreachable, SettingsInvalid
 from orch_images.registry.proxies import proxy_for
 from orch_images.registry.settings import RegistrySettings, Settings
-from unit.images.registries import DEADLINE_S, USER, RealRegistry
-from unit.images.test_registry_pull import needs_registry, self_signed_certificate
+from unit.images.registries import DEADLINE_S, USER, RealRegistry, needs_registry, self_signed_certificate
 
 
 @contextmanager

@@ -1,7 +1,6 @@
 """Pulling images from a real registry and from a faulty one."""
 
 import base64
-import ipaddress
 import json
 import os
 import random
@@ -12,16 +11,11 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 import zstandard
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -33,11 +27,19 @@ from orch_images.registry.pull import exposed_ports, pull, resolve
 from orch_images.registry.settings import RegistrySettings, Settings
 from orch_images.store import ImageStore
 from unit.images.archives import OCI_INDEX, config_of, digest, directory_entry, entry, tar
-from unit.images.registries import DOCKER_MANIFEST, DOCKER_REGISTRY, Content, FaultyRegistry, RealRegistry, image, index
+from unit.images.registries import (
+    DOCKER_MANIFEST,
+    Content,
+    FaultyRegistry,
+    RealRegistry,
+    image,
+    index,
+    needs_registry,
+    self_signed_certificate,
+)
 
 pytestmark = pytest.mark.slow
 
-needs_registry = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
 NONE = Settings()
 
 
@@ -144,27 +146,6 @@ def test_tls_uses_the_configured_ca(store: ImageStore, tmp_path: Path) -> None:
         insecure = Settings({**mirror.registries, host: RegistrySettings(insecure=True)})
         run_pull(ImageStore(tmp_path / "other", durable=False), "example.test/web:1", insecure)
     assert content_of(store, "example.test/web:1", "etc/name") == b"second"
-
-
-def self_signed_certificate(directory: Path) -> tuple[Path, Path]:
-    """Creates a self-signed certificate for localhost."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
-    names = x509.SubjectAlternativeName([x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    now = datetime.now(UTC)
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(now - timedelta(hours=1))
-        .not_valid_after(now + timedelta(hours=1))
-        .add_extension(names, critical=False)
-        .sign(key, hashes.SHA256())
-    )
-    paths = directory / "registry.pem", directory / "registry.key"
-    paths[0].write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-    paths[1].write_bytes(
-        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    )
-    return paths
 
 
 # ---- failures ---------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from orch_proto.types_pb2 import (
 )
 from orch_rpc.errors import InvalidArgument, rpc_errors
 from simulation.wire_agent import ManagerProcess, web_stack
-from unit.manager.test_manager_process import attached, with_manager
+from unit.manager.process_rig import attached, with_manager
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -16,34 +14,10 @@ from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import LogsOptions, RelayInput
 from orch_proto.types_pb2 import TASK_STATE_RUNNING, ObjectKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
-from simulation.wire_agent import ManagerProcess, WireAgent, web_stack
+from simulation.wire_agent import ManagerProcess, web_stack
+from unit.manager.process_rig import attached, with_manager
 
 pytestmark = pytest.mark.slow
-
-
-@asynccontextmanager
-async def attached(manager: ManagerProcess) -> AsyncIterator[WireAgent]:
-    agent = WireAgent(manager.socket)
-    serving = asyncio.create_task(agent.serve())
-    try:
-        yield agent
-    finally:
-        serving.cancel()
-        for outcome in await asyncio.gather(serving, return_exceptions=True):
-            assert outcome is None or isinstance(outcome, asyncio.CancelledError), outcome
-        await agent.close()
-
-
-def with_manager(directory: Path, scenario: Callable[[ManagerProcess], Awaitable[None]]) -> None:
-    async def run() -> None:
-        manager = ManagerProcess(directory)
-        await manager.start()
-        try:
-            await scenario(manager)
-        finally:
-            await manager.stop(signal.SIGKILL)
-
-    asyncio.run(run())
 
 
 def test_deploy_survives_manager_kill(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import NotFound, PermissionDenied, rpc_errors
 from simulation.wire_agent import ManagerProcess, web_stack
-from unit.manager.test_manager_process import attached, with_manager
+from unit.manager.process_rig import attached, with_manager
 
 pytestmark = pytest.mark.slow
 

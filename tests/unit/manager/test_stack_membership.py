@@ -17,7 +17,7 @@ from orch_proto.objects_pb2 import Stack
 from orch_rpc.callers import LOGIN_KEY, UserRole, act_as
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
 from simulation.wire_agent import ManagerProcess
-from unit.manager.test_manager_process import attached, with_manager
+from unit.manager.process_rig import attached, with_manager
 
 OWNER = act_as("dave", UserRole.DEPLOY, "shop")
 

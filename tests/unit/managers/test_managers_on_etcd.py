@@ -26,7 +26,7 @@ from orch_rpc.channels import unix_channel
 from orch_rpc.errors import PermissionDenied, Unavailable, rpc_errors
 from orch_rpc.tls import manager_channel
 from unit.managers.manager_cluster import CLUSTER_ID, ManagerNode, managers, raises_with, until
-from unit.managers.test_state_recovery import make_backup, unlock_key
+from unit.managers.operations import make_backup, unlock_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 

@@ -19,27 +19,17 @@ from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_raft.storage import check_unlock_key, is_locked
 from orch_rpc.errors import OrchError
 from orch_support.cancellation import TaskGroup
-from unit.cli.fake_control import CliResult, orch
+from unit.cli.fake_control import orch
 from unit.managers.manager_cluster import ManagerCluster, ManagerNode, managers, until
-from unit.managers.test_state_recovery import unlock_key
+from unit.managers.operations import EMBEDDED, migrate, unlock_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
-EMBEDDED = DatastoreSpec()
 
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
     with EtcdServer(tmp_path_factory.mktemp("etcd"), tls=True) as server:
         yield server
-
-
-async def migrate(node: ManagerNode, spec: DatastoreSpec, *options: str) -> CliResult:
-    named = {"prefix": spec.prefix, "cafile": spec.ca_file, "certfile": spec.cert_file, "keyfile": spec.key_file}
-    options += tuple(f"--datastore-{name}={value}" for name, value in named.items() if value)
-    target = ",".join(spec.endpoints) or "embedded"
-    result = await orch("--host", f"unix://{node.socket}", "cluster", "migrate", "--datastore", target, *options)
-    print(result)
-    return result
 
 
 async def move(node: ManagerNode, spec: DatastoreSpec, *options: str) -> None:

@@ -6,8 +6,6 @@ import asyncio
 import json
 import shutil
 import signal
-import subprocess
-import sys
 from io import BytesIO
 from pathlib import Path
 
@@ -19,26 +17,13 @@ from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.storage import check_unlock_key, is_locked
-from orch_rpc.backups import read_backup, write_part
+from orch_rpc.backups import read_backup
 from orch_rpc.channels import STALE_METADATA
-from orch_rpc.errors import InvalidArgument, rpc_errors
+from orch_rpc.errors import InvalidArgument
 from unit.managers.manager_cluster import CLUSTER_ID, ManagerNode, managers, raises_with, until
+from unit.managers.operations import make_backup, restore, unlock_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
-
-
-async def make_backup(node: ManagerNode, file: Path) -> None:
-    async with node.control() as stub:
-        with rpc_errors("make a backup"), file.open("wb") as stream:
-            async for part in stub.Backup(control.BackupRequest(), timeout=20):
-                write_part(stream, part)
-
-
-def restore(node: ManagerNode, backup: Path) -> subprocess.CompletedProcess[str]:
-    arguments = ["--backup", backup, "--state-dir", node.directory / "state", "--identity-dir", node.directory]
-    arguments += ["--advertise-address", str(node.address), "--unlock-key-file", node.directory / "unlock.key"]
-    command = [sys.executable, "-m", "orch_manager.prepare", "restore", *map(str, arguments)]
-    return subprocess.run(command, input="", capture_output=True, text=True, timeout=30, check=False)
 
 
 def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
@@ -112,13 +97,6 @@ def test_damaged_backup_writes_nothing(tmp_path: Path, damage: str) -> None:
         assert not (new.directory / "state").exists()
 
     asyncio.run(scenario())
-
-
-async def unlock_key(node: ManagerNode, action: UnlockKeyAction.ValueType) -> str:
-    async with node.control() as stub:
-        with rpc_errors("lock"):
-            response = await stub.UnlockKey(control.UnlockKeyRequest(action=action), timeout=15)
-    return response.unlock_key
 
 
 @pytest.mark.long

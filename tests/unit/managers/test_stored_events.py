@@ -15,8 +15,7 @@ from etcd_server import EtcdServer
 from orch_proto.control_pb2 import ClusterEvent
 from orch_proto.types_pb2 import OBJECT_KIND_CONFIG
 from unit.managers.manager_cluster import ManagerNode, managers, until
-from unit.managers.test_migration import EMBEDDED, migrate
-from unit.managers.test_state_recovery import make_backup, restore
+from unit.managers.operations import EMBEDDED, make_backup, migrate, restore
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(240)]
 

@@ -9,30 +9,12 @@ import pytest
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.errors import DataKeyError, DurabilityLost, LogCorrupt
 from orch_consensus.keys import Keyring
-from orch_raft.limits import EngineOptions
 from orch_raft.log.durable import DurableLog
 from orch_raft.log.records import HardState, ReceivedMark
+from unit.raft.sample_log import DIRECTORY, KEYS, OPTIONS, entry, make_disk, make_log
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
 
 pytestmark = pytest.mark.slow
-
-DIRECTORY = Path("/log")
-KEYS = Keyring.generate()
-OPTIONS = EngineOptions(max_proposal_bytes=2048, max_batch_bytes=4096, max_batch_entries=8, segment_bytes=12 * 1024)
-
-
-def make_disk(power_loss_at: int | None = None, fail_at: int | None = None) -> SimulatedDisk:
-    disk = SimulatedDisk(power_loss_at, fail_at)
-    disk.create_directory(DIRECTORY)
-    return disk
-
-
-def make_log(disk: SimulatedDisk, keys: Keyring = KEYS) -> DurableLog:
-    return DurableLog(disk, DIRECTORY, keys, OPTIONS)
-
-
-def entry(index: int, term: int = 1, size: int = 40) -> Entry:
-    return Entry(index, term, EntryKind.COMMAND, random.Random(index).randbytes(size))
 
 
 class Writer:

@@ -17,7 +17,7 @@ from orch_rpc import servers, tls
 from orch_rpc.addresses import Address
 from orch_rpc.connection_limits import ConnectionLimiter
 from orch_rpc.identity import IdentitySource
-from unit.raft.test_tls_cluster import TIMEOUT_S, run, until
+from unit.raft.tls_member import TIMEOUT_S, run, until
 from unit.trust.servers import TestCluster, store_with
 
 _LISTENER = """

@@ -9,8 +9,8 @@ from orch_consensus.entries import Entry
 from orch_consensus.errors import DataKeyError, LogCorrupt
 from orch_raft.log.durable import DurableLog
 from orch_raft.log.records import HardState, ReceivedMark
+from unit.raft.sample_log import DIRECTORY, entry, make_disk, make_log
 from unit.raft.simulated_disk import PowerLossError, SimulatedDisk
-from unit.raft.test_durable_log import DIRECTORY, entry, make_disk, make_log
 
 pytestmark = pytest.mark.slow
 

@@ -1,8 +1,6 @@
 """Three members over gRPC with mutual TLS on loopback."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -20,30 +18,12 @@ from orch_raft.storage import bootstrap_cluster, prepare_joiner
 from orch_raft.transport.client import GrpcTransport
 from orch_rpc.identity import Identity, IdentitySource
 from unit.raft.counting_machine import CountingMachine
-from unit.raft.tls_member import TlsMember
+from unit.raft.tls_member import TIMEOUT_S, TlsMember, run, until
 from unit.trust.servers import TestCluster, store_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_leader")]
 
-TIMEOUT_S = 20.0
 OPTIONS = EngineOptions(heartbeat_ms=50, election_ms=400, snapshot_every_entries=300, keep_entries=20)
-
-
-def run(body: Callable[[], Awaitable[None]]) -> None:
-    async def bounded() -> None:
-        async with asyncio.timeout(50):
-            await body()
-
-    asyncio.run(bounded())
-
-
-async def until(condition: Callable[[], bool], what: str) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(TIMEOUT_S):
-            while not condition():  # noqa: ASYNC110  # there is no event to wait for
-                await asyncio.sleep(0.01)
-            return
-    pytest.fail(f"timed out after {TIMEOUT_S:g} s waiting until {what}")
 
 
 class Cluster:

@@ -1,7 +1,12 @@
 """A member with a real log and a real gRPC transport, using mutual TLS on loopback."""
 
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from orch_consensus.engine import StateMachine
 from orch_manager.members.channels import consensus_channels
@@ -13,6 +18,8 @@ from orch_raft.transport.service import RaftService
 from orch_rpc import servers, tls
 from orch_rpc.addresses import parse_address
 from orch_rpc.identity import IdentitySource
+
+TIMEOUT_S = 20.0
 
 
 class _ReplicationOnly(RaftService, RaftServicer):
@@ -57,3 +64,20 @@ class TlsMember:
         self.engine._loop.halt()
         self.engine._loop.mark_stopped()
         await self.engine.stop()
+
+
+def run(body: Callable[[], Awaitable[None]]) -> None:
+    async def bounded() -> None:
+        async with asyncio.timeout(50):
+            await body()
+
+    asyncio.run(bounded())
+
+
+async def until(condition: Callable[[], bool], what: str) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(TIMEOUT_S):
+            while not condition():  # noqa: ASYNC110  # there is no event to wait for
+                await asyncio.sleep(0.01)
+            return
+    pytest.fail(f"timed out after {TIMEOUT_S:g} s waiting until {what}")

@@ -14,37 +14,15 @@ from hypothesis import strategies as st
 
 from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.status.explanation import Kind, explain
-from orch_model.status.problems import NO_LEADER, ClusterProblem, Severity, find_problems
+from orch_model.status.problems import NO_LEADER, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent, ClusterInfoResponse
-from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent
+from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_MANAGER
 from orch_proto.version import VERSION
-
-NOW = 1_800_000_000_000
-MINUTE = 60_000
-
-
-def healthy(managers: int = 1, replicas: int = 3) -> Snapshot:
-    """Returns three nodes, and a service whose tasks have run for a day."""
-    nodes = {f"n{n}": Node(id=f"n{n}") for n in (1, 2, 3)}
-    info = ClusterInfoResponse(managers_needed=managers // 2 + 1, tolerates=(managers - 1) // 2, leader_node_id="n1")
-    for number, node in enumerate(nodes.values(), 1):
-        node.description.hostname, node.status.state = f"node-{number}", objects.NODE_STATE_READY
-        node.certificate.not_after_unix_ms = NOW + 30 * 1440 * MINUTE
-        if number <= managers:
-            info.members.add(node_id=node.id, reachable=True)
-    service = Service(id="s")
-    service.spec.annotations.name, service.spec.mode.replicated.replicas = "web", replicas
-    service.spec.task.container.image, service.spec.task.resources.limits.memory_bytes = "web:1", 64 << 20
-    tasks = {}
-    for slot in range(1, replicas + 1):
-        task = tasks[f"t{slot}"] = Task(id=f"t{slot}", service_id="s", service_name="web", spec=service.spec.task)
-        task.slot, task.node_id, task.meta.created_at_unix_ms = slot, f"n{(slot - 1) % 3 + 1}", NOW - 1440 * MINUTE
-        task.desired_state = task.status.state = types.TASK_STATE_RUNNING
-    return Snapshot(NOW, info, nodes, {}, {"s": service}, tasks)
+from unit.status.snapshots import MINUTE, NOW, healthy, only
 
 
 def restarting(reason: types.FailureReason.ValueType, state: types.TaskState.ValueType) -> Snapshot:
@@ -58,11 +36,6 @@ def restarting(reason: types.FailureReason.ValueType, state: types.TaskState.Val
     old.status.error, old.status.container.exit_code, old.status.container.started_at_unix_ms = "the error", 3, 1
     event = ClusterEvent(object_id="t2", action="failed", output="last words", level=EVENT_LEVEL_FAILURE)
     return replace(snapshot, tasks={**snapshot.tasks, "t4": new}, events=[event])
-
-
-def only(snapshot: Snapshot) -> ClusterProblem:
-    (problem,) = find_problems(snapshot)
-    return problem
 
 
 def test_one_or_three_managers_are_well_but_two_are_not() -> None:

@@ -12,7 +12,7 @@ from orch_model.status.problems import Severity, find_problems
 from orch_model.status.route_problems import NO_INGRESS, route_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME, CERTIFICATE_SOURCE_SECRET, NODE_STATE_DOWN, Service
-from unit.status.test_problems import MINUTE, NOW, healthy, only
+from unit.status.snapshots import MINUTE, NOW, healthy, only
 
 DAY = 1440 * MINUTE
 HOST = "shop.example.com"

@@ -2,8 +2,11 @@
 
 from collections.abc import Callable
 
+from orch_consensus.engine import ConsensusEngine, StateMachine
+from orch_manager.store.changes import encode_entry
 from orch_manager.store.schema import StoreObject
-from orch_manager.store.transaction import Transaction
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -46,3 +49,22 @@ def remove(task_id: str) -> Callable[[Transaction], None]:
         tx.delete(Task, task_id)
 
     return function
+
+
+def encoded(store: Store, function: Callable[[Transaction], object]) -> bytes:
+    transaction = Transaction(PendingState(store), 5)
+    function(transaction)
+    transaction.flush()
+    return encode_entry([transaction.changes.SerializeToString()])
+
+
+def write(store: Store, function: Callable[[Transaction], object]) -> int:
+    """Applies a function, and returns the size of its log entry."""
+    data = encoded(store, function)
+    assert store.apply(store.index + 1, 1, data) == (None,)
+    return len(data)
+
+
+def no_engine(_machine: StateMachine) -> ConsensusEngine:
+    """Stands in for the engine of a store that only applies entries."""
+    return None  # type: ignore[return-value]  # nothing is proposed

@@ -1,32 +1,13 @@
 """A log record holds only what the state does not have yet, and every manager rebuilds the whole object from it."""
 
-from collections.abc import Callable
-
 import pytest
 
 from orch_manager.state.task_states import new_task
-from orch_manager.store.changes import encode_entry
 from orch_manager.store.errors import VersionConflict
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.store import Store
-from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Service, Task
-from unit.store.objects import create, service
-from unit.store.test_state_properties import no_engine
-
-
-def encoded(store: Store, function: Callable[[Transaction], object]) -> bytes:
-    transaction = Transaction(PendingState(store), 5)
-    function(transaction)
-    transaction.flush()
-    return encode_entry([transaction.changes.SerializeToString()])
-
-
-def write(store: Store, function: Callable[[Transaction], object]) -> int:
-    """Applies a function, and returns the size of its log entry."""
-    data = encoded(store, function)
-    assert store.apply(store.index + 1, 1, data) == (None,)
-    return len(data)
+from unit.store.objects import create, encoded, no_engine, service, write
 
 
 def stored(store: Store, item: StoreObject) -> StoreObject:

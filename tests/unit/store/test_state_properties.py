@@ -8,7 +8,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from orch_consensus.engine import ConsensusEngine, StateMachine
 from orch_manager.store.changes import encode_entry
 from orch_manager.store.errors import SnapshotUnreadable, TransactionError
 from orch_manager.store.schema import KINDS, SCHEMA, StoreObject
@@ -19,7 +18,7 @@ from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import Service, StoreSnapshotHeader, Task
 from orch_raft.limits import EngineOptions
 from unit.store.conftest import StoreBench
-from unit.store.objects import create, move, service, task
+from unit.store.objects import create, move, no_engine, service, task
 
 pytestmark = pytest.mark.slow
 
@@ -86,11 +85,6 @@ def contents(reader: State | PendingState) -> dict[tuple[str, str], bytes]:
         for kind in KINDS
         for item in reader.all(kind)
     }
-
-
-def no_engine(_machine: StateMachine) -> ConsensusEngine:
-    """Stands in for the engine of a store that only applies entries."""
-    return None  # type: ignore[return-value]  # nothing is proposed
 
 
 @settings(max_examples=120, deadline=None)

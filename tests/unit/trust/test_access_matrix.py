@@ -18,7 +18,7 @@ from orch_proto.node_pb2 import NodeCall, RelayCall
 from orch_rpc.access import RULES, Callers
 from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import PermissionDenied, rpc_errors
-from unit.trust.test_authorization import AuthorizationHarness, with_harness
+from unit.trust.authorization_rig import AuthorizationHarness, with_harness
 
 pytestmark = pytest.mark.slow
 

@@ -24,7 +24,7 @@ from orch_proto.types_pb2 import Ulimit
 from orch_rpc.access import RULES, Callers
 from orch_rpc.errors import PermissionDenied
 from request_fields import request_types, value_field
-from unit.trust.test_scope import LIMITED
+from unit.trust.limited_user import LIMITED
 
 ORDINARY_FILE = """
 services:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -15,96 +13,13 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import ImageRemoveCall, NodeCall, VolumeListCall
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc import servers
 from orch_rpc.access import RULES, Callers
-from orch_rpc.audit import AuditEntry
-from orch_rpc.authorization import Authorization, ServerPolicy
 from orch_rpc.callers import FORWARDED_CALLER_KEY, LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.certificates import CertificateRole
-from orch_rpc.channels import unix_channel
-from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, rpc_errors
-from orch_rpc.identity import Identity, IdentitySource
-from orch_rpc.tls import manager_channel
+from orch_rpc.errors import PermissionDenied, Unauthenticated, Unavailable
 from unit.trust import contract
-from unit.trust.servers import TestCluster, serving, store_with
-
-
-class AuthorizationHarness:
-    """A server with stubs for all services, and callers of every kind."""
-
-    def __init__(self, directory: Path) -> None:
-        self.cluster = TestCluster()
-        self.entries: list[AuditEntry] = []
-        self.removed: set[str] = set()
-        self.demoted: set[str] = set()
-        self.scoped: list[tuple[str, str]] = []
-        self.source = IdentitySource(store_with(directory / "state", self.cluster.manager("manager1")))
-        self.socket = directory / "manager.sock"
-        self.address = ""
-        self.channels: dict[Callers | Identity, Any] = {}
-        self.identities: dict[Callers, Identity] = {
-            Callers.MANAGER: self.cluster.manager("manager2"),
-            Callers.WORKER: self.cluster.worker("worker1"),
-            Callers.READ: self.cluster.user("rita", CertificateRole.USER_READ),
-            Callers.DEPLOY: self.cluster.user("dave", CertificateRole.USER_DEPLOY),
-            Callers.LIMITED: self.cluster.user("lim", CertificateRole.USER_DEPLOY, stack_prefix="shop"),
-            Callers.ADMIN: self.cluster.user("anna", CertificateRole.USER_ADMIN),
-        }
-
-    def _scope(self, caller: Caller, method: str, request: Any) -> None:
-        self.scoped.append((method, caller.stack_prefix))
-        if method == "Control/RemoveStack" and request.name and not request.name.startswith(caller.stack_prefix):
-            raise PermissionDenied("cannot remove it", "it is out of scope")
-
-    def policy(self) -> ServerPolicy:
-        return ServerPolicy(
-            cluster_id="cluster1",
-            is_removed=self.removed.__contains__,
-            is_demoted=self.demoted.__contains__,
-            check_scope=self._scope,
-            audit=self.entries.append,
-        )
-
-    async def status_of(self, who: Callers | Identity, path: str, request: Any = None, metadata: Any = ()) -> str:
-        """Makes a call and returns the name of its status code."""
-        try:
-            await self.call(who, path, request, metadata)
-        except OrchError as error:
-            return error.code.name
-        return "OK"
-
-    async def call(self, who: Callers | Identity, path: str, request: Any = None, metadata: Any = ()) -> None:
-        with rpc_errors("call"):
-            await contract.call(self.channel(who), path, request, metadata)
-
-    def channel(self, who: Callers | Identity) -> Any:
-        """Returns the caller's channel, which stays open until the test ends."""
-        if who not in self.channels:
-            identity = who if isinstance(who, Identity) else self.identities.get(who)
-            self.channels[who] = manager_channel(self.address, identity) if identity else unix_channel(self.socket)
-        return self.channels[who]
-
-
-def with_harness(directory: Path, scenario: Callable[[AuthorizationHarness], Awaitable[None]]) -> None:
-    async def run() -> None:
-        harness = AuthorizationHarness(directory)
-        authorization = [Authorization(harness.policy())]
-        local = servers.new_server(interceptors=authorization)
-        local.add_generic_rpc_handlers((contract.StubHandler(),))
-        await servers.start_on_unix_socket(local, harness.socket)
-        async with serving(
-            harness.source,
-            lambda server: server.add_generic_rpc_handlers((contract.StubHandler(),)),
-            interceptors=authorization,
-        ) as harness.address:
-            try:
-                await scenario(harness)
-            finally:
-                for channel in harness.channels.values():
-                    await channel.close()
-                await servers.stop(local, grace_s=0)
-
-    asyncio.run(run())
+from unit.trust.authorization_rig import AuthorizationHarness, with_harness
+from unit.trust.servers import TestCluster
 
 
 def test_every_rpc_method_is_in_the_table() -> None:

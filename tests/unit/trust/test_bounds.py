@@ -21,7 +21,7 @@ from orch_rpc.access import Callers
 from orch_rpc.errors import InvalidArgument
 from orch_rpc.requests import parse_request
 from request_fields import field_paths, request_types
-from unit.trust.test_authorization import AuthorizationHarness, with_harness
+from unit.trust.authorization_rig import AuthorizationHarness, with_harness
 
 UNKNOWN_FIELD = b"\xf8\x7f\x01"
 

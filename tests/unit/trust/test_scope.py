@@ -6,7 +6,6 @@ import contextvars
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -19,13 +18,11 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Network, Node, Secret, Service, Stack, Task, Volume
-from orch_proto.specs_pb2 import ServiceSpec, StackSpec
-from orch_proto.types_pb2 import Annotations, MountType, ObjectKind
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import MountType, ObjectKind
 from orch_rpc.authorization import calling_as
-from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import Denial, NotFound, PermissionDenied
-
-LIMITED = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
+from unit.trust.limited_user import LIMITED, apply_request, service, state_with
 
 
 @pytest.fixture
@@ -41,17 +38,6 @@ def scope() -> StackScope:
             item.spec.annotations.name = f"{name}_{what}"
             reader.set(kind, item.id, item)
     return StackScope(reader)  # type: ignore[arg-type]  # an overlay reads as a store does
-
-
-def service(name: str = "shop_web", change: Callable[[ServiceSpec], object] = lambda _spec: None) -> ServiceSpec:
-    spec = ServiceSpec()
-    spec.annotations.name = name
-    change(spec)
-    return spec
-
-
-def apply_request(name: str = "shop", *services: ServiceSpec, **fields: list[str]) -> control.ApplyStackRequest:
-    return control.ApplyStackRequest(spec=StackSpec(name=name, services=services or (service(),), **fields))  # type: ignore[arg-type]
 
 
 def test_a_limited_user_can_manage_their_own_stacks(scope: StackScope) -> None:
@@ -201,18 +187,6 @@ def test_a_chosen_subnet_cannot_block_outside_addresses(subnet: str, *, is_allow
     for method, request in (("ApplyStack", apply), ("Create", create), ("Update", update)):
         with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match=subnet):
             scope(LIMITED, f"Control/{method}", request)
-
-
-def state_with(*items: tuple[Any, str, str]) -> State:
-    """Returns a state with one object for each kind, name and stack name."""
-    state = State()
-    for kind, name, stack in items:
-        item = kind(id=f"id-{name}", stack_id=stack)
-        item.spec.annotations.name = name
-        state.put(item)
-        if stack:
-            state.put(Stack(id=stack, annotations=Annotations(name=stack)))
-    return state
 
 
 @pytest.mark.parametrize(

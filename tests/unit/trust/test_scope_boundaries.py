@@ -17,7 +17,7 @@ from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Cluster, Network, Secret, Service, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, TASK_STATE_SHUTDOWN
 from orch_rpc.errors import PermissionDenied
-from unit.trust.test_scope import LIMITED, apply_request, service, state_with
+from unit.trust.limited_user import LIMITED, apply_request, service, state_with
 
 
 @pytest.mark.parametrize(

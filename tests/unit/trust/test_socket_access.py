@@ -13,7 +13,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, OBJECT_KIND_SERVICE, TASK_STATE_RUNNING
 from orch_rpc.errors import PermissionDenied
-from unit.trust.test_scope import LIMITED, apply_request, service, state_with
+from unit.trust.limited_user import LIMITED, apply_request, service, state_with
 
 
 @pytest.mark.parametrize("by_label", [False, True])

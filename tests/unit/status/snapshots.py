@@ -1,0 +1,38 @@
+"""The snapshot of a healthy cluster, for tests to damage."""
+
+from __future__ import annotations
+
+from orch_model.status.problems import ClusterProblem, find_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.objects_pb2 import Node, Service, Task
+
+NOW = 1_800_000_000_000
+MINUTE = 60_000
+
+
+def healthy(managers: int = 1, replicas: int = 3) -> Snapshot:
+    """Returns three nodes, and a service whose tasks have run for a day."""
+    nodes = {f"n{n}": Node(id=f"n{n}") for n in (1, 2, 3)}
+    info = ClusterInfoResponse(managers_needed=managers // 2 + 1, tolerates=(managers - 1) // 2, leader_node_id="n1")
+    for number, node in enumerate(nodes.values(), 1):
+        node.description.hostname, node.status.state = f"node-{number}", objects.NODE_STATE_READY
+        node.certificate.not_after_unix_ms = NOW + 30 * 1440 * MINUTE
+        if number <= managers:
+            info.members.add(node_id=node.id, reachable=True)
+    service = Service(id="s")
+    service.spec.annotations.name, service.spec.mode.replicated.replicas = "web", replicas
+    service.spec.task.container.image, service.spec.task.resources.limits.memory_bytes = "web:1", 64 << 20
+    tasks = {}
+    for slot in range(1, replicas + 1):
+        task = tasks[f"t{slot}"] = Task(id=f"t{slot}", service_id="s", service_name="web", spec=service.spec.task)
+        task.slot, task.node_id, task.meta.created_at_unix_ms = slot, f"n{(slot - 1) % 3 + 1}", NOW - 1440 * MINUTE
+        task.desired_state = task.status.state = types.TASK_STATE_RUNNING
+    return Snapshot(NOW, info, nodes, {}, {"s": service}, tasks)
+
+
+def only(snapshot: Snapshot) -> ClusterProblem:
+    (problem,) = find_problems(snapshot)
+    return problem
