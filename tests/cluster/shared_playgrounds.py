@@ -26,9 +26,17 @@ def running_playground(playground: Playground, *options: str) -> Iterator[None]:
         playground.up(*options)
         yield
     finally:
+        _keep_logs(playground)
         playground.down()
     remaining = leaks.settled_difference(before, lambda: leaks.host(playground.layout))
     assert not remaining, f"the playground left behind: {remaining}"
+
+
+def _keep_logs(playground: Playground) -> None:
+    """Copies the nodes' logs to pytest's temporary directory, where they can explain a failure."""
+    for node in playground.nodes:
+        with contextlib.suppress(OSError):  # a node without power has no disk
+            shutil.copyfile(node.log_file, playground.folder / f"{node.hostname}.log")
 
 
 @pytest.fixture(scope="session")
