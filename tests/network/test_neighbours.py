@@ -13,7 +13,7 @@ import pytest
 
 from network.client import NetworkClient
 from network.conftest import Lab
-from network.netlab import BACK, FRONT, arrives, call_echo, route_loopback, task, tool, until
+from network.netlab import BACK, FRONT, arrives, call_echo, route_loopback, task, tool, udp_socket, until
 from orch_network.protocol import PublishedPort, Task, TaskAddress
 from orch_network.store import DesiredStateStore
 from orch_playground.network import _forward_rules
@@ -101,6 +101,26 @@ def test_only_the_node_reaches_a_port_on_loopback(lab: Lab, private: str) -> Non
         router.settimeout(0.1)
         with pytest.raises(TimeoutError):
             router.recv(100)
+
+
+def test_a_flow_that_began_during_a_firewall_reload_ends(lab: Lab, private: str) -> None:
+    """While orch's table is missing, a neighbour can reach a port on loopback at the router's address."""
+    with start(lab) as net:
+        net.port_patch(PublishedPort("udp", 81, DUAL.id, "id-web", 81, host_ip="127.0.0.1", endpoints=WEB))
+    lab.kill()
+    firewall = "add table inet host; add chain inet host in { type filter hook input priority 0; }"
+    tool(lab.node_path, "nft", f"flush ruleset; {firewall}; add rule inet host in ct state established accept")
+    with udp_socket(lab.task_path("web")) as server, udp_socket(private) as stranger:
+        server.bind(("", 81))
+        stranger.sendto(b"?", (ROUTER[0], 81))
+        server.sendto(*server.recvfrom(1))
+        stranger.recv(1)
+        lab.start()
+        lab.connect().close()
+        stranger.sendto(b"?", (ROUTER[0], 81))
+        server.settimeout(0.1)
+        with pytest.raises(TimeoutError):
+            server.recv(1)
 
 
 def test_forwarding_that_orch_turned_on_serves_only_tasks(lab: Lab, private: str) -> None:

@@ -194,7 +194,8 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     forward: tuple[NftRule, ...] = (
         _rule(*to_route_address, x.drop()),
         # Published ports are the only way into a network, from outside or from another network.
-        _rule(*to_routers, x.is_new_connection(R0), x.is_untranslated(R0), x.drop()),
+        # This also stops a flow that began while a firewall reload had deleted the table.
+        _rule(*to_routers, x.is_original(R0), x.is_untranslated(R0), x.drop()),
         _rule(*to_routers, x.has_no_connection(R0), x.drop()),
         # The translation hides a loopback destination from the kernel's check. The node's own packets do not pass here.
         _rule(*to_routers, x.original_destination(family, R0), x.in_subnet(R0, *loopback_pool), x.drop()),

@@ -120,6 +120,11 @@ def original_destination(family: Family, register: int) -> bytes:
     return _expression("ct", _u32(2, 20 if family is IPV4 else 22), _u32(1, register), attribute(3, b"\0"))
 
 
+def is_original(register: int) -> bytes:
+    """Matches packets from the side that started the flow: ``ct direction original``."""
+    return _expression("ct", _u32(2, 1), _u32(1, register)) + equals(register, b"\0")
+
+
 def is_reply(register: int) -> bytes:
     """Matches reply packets: ``ct direction reply``."""
     return _expression("ct", _u32(2, 1), _u32(1, register)) + equals(register, b"\1")
