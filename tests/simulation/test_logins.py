@@ -11,6 +11,7 @@ import pytest
 from orch_manager.authorization.scope import StackScope
 from orch_manager.control.logins import list_logins, remove_login, set_login
 from orch_manager.store.schema import API_KINDS, KINDS, SCHEMA
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import HostCertificate, IssuerKeys, Login, Notifications, Stack
@@ -122,6 +123,22 @@ def test_a_login_lasts_until_it_is_replaced_or_its_owner_is_removed() -> None:
             await asyncio.sleep(30)
             await remove_login(cluster.store, control.RemoveLoginRequest(registry=HUB))
             assert not cluster.store.all(Login)
+
+    run(scenario())
+
+
+def test_a_new_stack_does_not_inherit_the_login_of_a_removed_one() -> None:
+    """A label starts a stack afresh under its old ID while the old tasks are still stopping."""
+
+    async def scenario() -> None:
+        async with with_logins() as cluster:
+            api, heir = cluster.manager.control, lone_service("heir")
+            heir.annotations.labels[NAMESPACE_LABEL] = "shop"
+            removed = await api.RemoveStack(control.RemoveStackRequest(name="shop"), None)
+            await api.Create(control.CreateRequest(spec=control.Spec(service=heir)), None)
+            await asyncio.sleep(30)
+            assert cluster.store.get(Stack, removed.stack_id)
+            assert owners(cluster) == {"", "lone_web"}
 
     run(scenario())
 

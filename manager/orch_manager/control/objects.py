@@ -222,7 +222,7 @@ class ObjectApi:
     def _login_owner_id(self, spec: ServiceSpec, current: Service | None) -> str:
         """Returns whose stored logins apply to a service that is about to be written."""
         if stacks := self._store.find(Stack, name=stack_label(spec)):
-            return stacks[0].id
+            return CLUSTER if stacks[0].pending_delete else stacks[0].id
         return CLUSTER if current is None else current.stack_id or current.id
 
     def _find_stored(self, kind: Any, object_id: str, name: str) -> tuple[str, str]:

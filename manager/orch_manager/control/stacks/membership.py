@@ -13,7 +13,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.limits import STACK_LABEL, stack_size_problems
 from orch_proto import defaults
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Config, Network, Secret, Service, Stack
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Config, Login, Network, Secret, Service, Stack
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -80,6 +80,8 @@ class StackMembership:
                 raise FailedPrecondition(what, f"stack {name} is being removed", "wait until it is gone: orch stack ls")
             # The stack starts afresh. It keeps its ID, so that the tasks that are still stopping keep their owner.
             transaction.update(Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations))
+            for login in transaction.find(Login, owner_id=stack.id):
+                transaction.delete(Login, login.id)
         return stack.id
 
     def record(
