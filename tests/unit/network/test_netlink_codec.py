@@ -142,6 +142,7 @@ def test_rule_tags_depend_on_content() -> None:
     ]
     tags = [tuple(rule.tag for _, rules in router.chains for rule in rules or ()) for router in routers]
     assert len(set(tags)) == 4
-    assert node_ruleset(IPV4) == node_ruleset(IPV4) != node_ruleset(IPV6)
+    first, again, other = (node_ruleset(family, only_own_links=True) for family in (IPV4, IPV4, IPV6))
+    assert first == again != other
     assert task_ruleset(1, 2) != task_ruleset(2, 1)
     assert task_ruleset(1, 2, translate=True) != task_ruleset(1, 2, translate=False)
