@@ -105,13 +105,14 @@ class Holds:
                 hold.is_import = plan.is_import
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
-            live = filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target))
-            replaced[:] = [(task, self._replace(transaction, task, plan)) for task in live]
+            live = list(filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target)))
+            new_ids = {task.id: self._ids.new() for task in live}
+            replaced[:] = [(task, self._replace(transaction, task, plan, new_ids)) for task in live]
 
         await self._write(plan, write)
         return replaced
 
-    def _replace(self, transaction: Transaction, task: Task, plan: Plan) -> str:
+    def _replace(self, transaction: Transaction, task: Task, plan: Plan, new_ids: dict[str, str]) -> str:
         stopped, target = copy_of(task), node_name(transaction, plan.target)
         stopped.desired_state = task_states.SHUTDOWN
         task_states.set_message(stopped, f"volume {', '.join(plan.volumes)} is being written to {target}")
@@ -127,7 +128,8 @@ class Holds:
         version.spec_version = task.spec_version
         version.spec.task.CopyFrom(task.spec)
         version.spec.task.placement.CopyFrom(service.spec.task.placement)
-        new = task_states.new_task(version, slot_of(task), task_id=self._ids.new(), now_ms=transaction.now_unix_ms)
+        new = task_states.new_task(version, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
+        new.partner_task_id = new_ids.get(task.partner_task_id, task.partner_task_id)
         if is_standalone(new):
             task_states.pin_to_files(new, [task])
             carry_over(task, new, is_restart=False)

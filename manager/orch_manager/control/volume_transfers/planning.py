@@ -11,6 +11,7 @@ from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_deletable, require_room
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -95,7 +96,8 @@ def check_access(reader: StoreReader, caller: Caller, verb: str, volumes: Collec
 def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
     """Returns a task for each user or replica that needs a node's copies, with its service's present placement.
 
-    The task of a replica that is not on the node now is only an example, and has no ID.
+    That includes the other members of their pods. The task of a replica that is not on the node now is only an
+    example, and has no ID.
     """
     found = {}
     for task in reader.find(Task, node_id=node_id):
@@ -113,11 +115,21 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
                 example = task_states.new_task(service, slot, task_id="", now_ms=0)
                 if volume in local_volumes(example):
                     found.setdefault((entry.service_name, slot), example)
+    for task in list(found.values()):
+        for member in _pod_members(reader, task):
+            found.setdefault((member.service_name, member.slot), member)
     return list(found.values())
 
 
+def _pod_members(reader: StoreReader, task: Task) -> Iterator[Task]:
+    """Yields a task for each service of a task's pod. They have no ID if that task has none."""
+    service = reader.get(Service, task.service_id)
+    for member in pod_services(reader, service) if service else ():
+        yield task_states.new_task(member, task.slot, task_id=f"{task.id}/{member.id}" if task.id else "", now_ms=0)
+
+
 def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str, ...]:
-    """Returns a volume and those that must move with it, because a task needs them on the same node.
+    """Returns a volume and those that must move with it, because a task or a pod needs them on the same node.
 
     Raises:
         FailedPrecondition: they are more than a node copies at once.
