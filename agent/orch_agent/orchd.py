@@ -37,6 +37,7 @@ from orch_agent.local_control.scope import check_local_scope
 from orch_agent.local_control.service import LocalControlService
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
+from orch_agent.volumes.store import VolumeStore
 from orch_kernel.mounts import unmount
 from orch_model.ids import new_id
 from orch_proto import daemon_pb2 as daemon
@@ -205,6 +206,9 @@ class Orchd:
                 self._archive_manager_state()
                 initial = addresses.membership(identity.name, identity.cluster_id)
                 membership = replace(initial, managers=joined.managers)
+            if previous is None or identity.name != previous.membership.node_id:
+                # The cluster has no record of this host's volumes, and may have replaced them while it was away.
+                await asyncio.to_thread(lambda: VolumeStore(self._options.state_dir / "volumes").keep_all())
             if cert_file := request.datastore_cert_file:
                 membership = replace(
                     membership, datastore_cert_file=cert_file, datastore_key_file=request.datastore_key_file

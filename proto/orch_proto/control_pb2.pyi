@@ -2652,6 +2652,7 @@ class ClusterInfoResponse(_message.Message):
     DATASTORE_FIELD_NUMBER: _builtins.int
     LEFT_BEHIND_VOLUMES_FIELD_NUMBER: _builtins.int
     FAULTED_NETWORKS_FIELD_NUMBER: _builtins.int
+    VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -2700,6 +2701,10 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def faulted_networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
+    @_builtins.property
+    def volumes_without_usable_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes among left_behind_volumes that have no copy which their users could mount."""
+
     def __init__(
         self,
         *,
@@ -2726,10 +2731,11 @@ class ClusterInfoResponse(_message.Message):
         datastore: Global___DatastoreInfo | None = ...,
         left_behind_volumes: _abc.Iterable[_objects_pb2.VolumeCopy] | None = ...,
         faulted_networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
+        volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stack_prefix", b"stack_prefix", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stack_prefix", b"stack_prefix", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

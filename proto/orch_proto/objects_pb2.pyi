@@ -1765,6 +1765,7 @@ class VolumeCopy(_message.Message):
     IS_SHARED_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -1774,6 +1775,8 @@ class VolumeCopy(_message.Message):
     """The data did not come from a replica, but from a container, a job or an import. New replicas share it."""
     generation: _builtins.int
     """Counts how often a move, a restore or a user has made it current again."""
+    superseded_below: _builtins.int
+    """The node's LocalVolume.superseded_below, if that contradicts a current copy's record after a restore of the managers."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1796,10 +1799,11 @@ class VolumeCopy(_message.Message):
         is_shared: _builtins.bool = ...,
         hold: Global___VolumeHold | None = ...,
         generation: _builtins.int = ...,
+        superseded_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "replicas", b"replicas", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "replicas", b"replicas", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

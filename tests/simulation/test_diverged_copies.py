@@ -21,11 +21,12 @@ from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeReport
 from orch_proto.objects_pb2 import Cluster
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_VOLUME
 from orch_rpc.errors import FailedPrecondition
-from simulation.cluster import SimulatedCluster
+from simulation.cluster import SimulatedCluster, service, stack
 from simulation.node_rig import DOWN_S
-from simulation.volume_rig import copies, database, deploy, places, set_node2, simulated
+from simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
 
 IMPORT, MOVE = VolumeTransfer.KIND_IMPORT, VolumeTransfer.KIND_MOVE
 REMOVAL = "orch volume rm --node node2 data"
@@ -138,9 +139,7 @@ def test_a_copy_without_a_record_is_kept(note: int, expected: int) -> None:
         await asyncio.sleep(5)
         cluster.agents[2].volumes.volumes.add(name="data", superseded_below=note)
         await assert_kept(cluster)
-        await cluster.stop()
-        await cluster.start()
-        await asyncio.sleep(5)
+        await restart_leader(cluster)
         assert state(cluster) == expected
 
     simulated(scenario)()
@@ -209,3 +208,84 @@ async def test_the_superseded_copies_of_the_first_release_are_kept(cluster: Simu
     await cluster.store.update(as_first_release, reason="test")
     await cluster.store.update(convert, reason="test")
     await assert_kept(cluster)
+
+
+async def restart_leader(cluster: SimulatedCluster) -> None:
+    """Makes the leader look at every disk."""
+    await cluster.stop()
+    await cluster.start()
+    await asyncio.sleep(5)
+
+
+@simulated
+async def test_a_restored_manager_reports_both_copies(cluster: SimulatedCluster) -> None:
+    """Its backup is older than the import. The user can choose either copy, including the replaced one."""
+    disk = cluster.agents[2].volumes.volumes.add(name="data", superseded_below=3)
+    cluster.agents[1].volumes.volumes.add(name="data")
+    await restart_leader(cluster)
+    info = await cluster.manager.control._cluster.leader_view()
+    assert {copy.node_id: copy.state for copy in info.left_behind_volumes} == {"node1": LEFT_BEHIND, "node2": DIVERGED}
+    assert list(info.volumes_without_usable_copy) == ["data"]
+    await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+    await asyncio.sleep(5)
+    info = await cluster.manager.control._cluster.leader_view()
+    assert [copy.node_id for copy in info.left_behind_volumes] == ["node1"]
+    assert (disk.superseded_below, disk.is_kept, list(info.volumes_without_usable_copy)) == (0, False, [])
+
+
+@pytest.mark.parametrize("is_imported", [True, False])
+def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_imported: bool) -> None:
+    """Without an import, a global task goes on with it. A volume that no other node has is simply used."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        if is_imported:
+            await transfer(cluster, IMPORT, "node2")
+        cluster.agents[1].volumes.volumes.add(name="data", is_kept=True)
+        sole = cluster.agents[1].volumes.volumes.add(name="sole", is_kept=True)
+        await restart_leader(cluster)
+        everywhere = database("agent")
+        getattr(everywhere.mode, "global").SetInParent()
+        await cluster.apply(stack(database(), everywhere))
+        await asyncio.sleep(10)
+        assert state(cluster, "node1") == (DIVERGED if is_imported else CURRENT)
+        (task,) = (task for task in tasks(cluster, "agent") if task.node_id == "node1")
+        assert ("data" in task.expected_volumes) != is_imported
+        assert (state(cluster, "node1", "sole"), sole.is_kept) == (CURRENT, False)
+
+    simulated(scenario)()
+
+
+@pytest.mark.parametrize(("name", "replicas"), [("data", 1), ("side", 1), ("data", 0)])
+def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
+    """The target must suit all members, also one without a volume."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        def pod(count: int) -> list[ServiceSpec]:
+            members = [database(replicas=count), database("side", count, volume="side"), service("plain", count)]
+            for sharer in members[1:]:
+                sharer.task.container.namespaces.network = "service:shop_db"
+                sharer.task.ClearField("networks")
+            members[2].task.placement.constraints.append("node.id!=node0")
+            return members
+
+        await deploy(cluster, *pod(1))
+        await deploy(cluster, *pod(replicas))
+        with pytest.raises(FailedPrecondition, match="shop_plain cannot run on node0"):
+            await transfer(cluster, MOVE, "node0", name=name)
+        await transfer(cluster, MOVE, "node1", name=name)
+        await deploy(cluster, *pod(1))
+        assert [places(cluster, each) for each in ("db", "side", "plain")] == [["node1"]] * 3
+
+    simulated(scenario)()
+
+
+@simulated
+async def test_a_pod_follows_the_volume_of_its_sharer(cluster: SimulatedCluster) -> None:
+    """The move does not stop the partner, which has no volume."""
+    sharer = database()
+    sharer.task.container.namespaces.network = "service:shop_vpn"
+    sharer.task.ClearField("networks")
+    await deploy(cluster, service("vpn", 1), sharer)
+    await transfer(cluster, MOVE, "node1")
+    await cluster.converge()
+    assert places(cluster) == places(cluster, "vpn") == ["node1"]

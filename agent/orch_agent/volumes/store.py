@@ -19,7 +19,7 @@ from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_images.model import timestamp
 from orch_model.events import StoreEventSink
 from orch_model.volumes.copies import export_command
-from orch_model.volumes.drivers import VOLUME_NAME
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX, VOLUME_NAME
 from orch_support import loggers
 from orch_support.loggers import report_damage
 from orch_support.state_files import remove_file, sync_directory, write_file
@@ -31,7 +31,7 @@ _POPULATING = "populating"
 #: Exists once a task has mounted the volume empty. That task may write to it during a later copy from an image.
 _MOUNTED_EMPTY = "mounted-empty"
 _SUPERSEDED = "superseded"
-#: Exists while the copy is diverged or left behind.
+#: Exists while the copy is diverged or left behind, and from a join until the leader has seen it.
 _KEPT = "kept"
 #: Has an empty file for each volume that was removed without a manager.
 _REMOVED = ".removed"
@@ -156,6 +156,12 @@ class VolumeStore:
             (self._directory(name) / _KEPT).unlink(missing_ok=True)
         write_file(self._directory(name) / _SUPERSEDED, str(below).encode())
 
+    def keep_all(self) -> None:
+        """Marks the named volumes with data as kept. The leader clears the mark of those that no other node has."""
+        for name in self.names():
+            if not name.startswith(ANONYMOUS_PREFIX) and not self.is_empty(name):
+                write_file(self._directory(name) / _KEPT, b"")
+
     def superseded_below(self, name: str) -> int:
         """Returns the number that `supersede` has noted, or 0."""
         try:
@@ -164,8 +170,8 @@ class VolumeStore:
             return 0
 
     def is_kept(self, name: str) -> bool:
-        """Returns whether `supersede` has noted that a volume must be kept."""
-        return (self._directory(name) / _KEPT).exists()
+        """Returns whether a volume is marked as one that must be kept."""
+        return bool(VOLUME_NAME.match(name)) and (self._directory(name) / _KEPT).exists()
 
     def note_removal(self, name: str) -> None:
         """Remembers that a user removed a volume without a manager, so that it does not count as lost."""

@@ -63,7 +63,7 @@ async def _run_import(arguments: argparse.Namespace) -> int:
                 force=arguments.force,
                 on_progress=show,
             )
-    print_volumes("Imported", [imported])
+    print_volumes("Imported", [imported], may_have_diverged=True)
     return EXIT_OK
 
 

@@ -15,6 +15,7 @@ from orch_cli.output.escaping import redraw
 from orch_cli.output.listing import truncate
 from orch_cli.output.units import format_elapsed, format_size
 from orch_model.enums import enum_word
+from orch_model.volumes.copies import export_command
 from orch_proto.node_pb2 import ImageTransfer, TransferredVolume
 
 #: Seconds between lines with new byte counts when the output is not a terminal.
@@ -126,9 +127,12 @@ def transfer_display(*, quiet: bool = False, logs: bool = True) -> Iterator[Call
         display.finish()
 
 
-def print_volumes(verb: str, volumes: Iterable[TransferredVolume]) -> None:
+def print_volumes(verb: str, volumes: Iterable[TransferredVolume], *, may_have_diverged: bool = False) -> None:
     """Says where volumes were written, and how to remove their old copies."""
     for volume in volumes:
         print(f"{verb} {volume.name} to {volume.target} ({format_size(volume.size_bytes)}).", flush=True)
+        if volume.source and may_have_diverged:
+            save = export_command(volume.name, volume.source)
+            note(f"The copy on {volume.source} may have newer data. To save it when that node is up: {save}")
         if volume.source:
             note(f"The old copy stays until you run: orch volume rm --node {volume.source} {volume.name}")

@@ -238,7 +238,14 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         elif copy.volume.startswith(ORPHAN_PREFIX):
             cause = "it has the files of a container that the cluster no longer knows"
         else:
-            cause = "its users went on without this data, for example after a forced drain"
+            cause = "its users do not use this data, for example after a forced drain or a restore of the managers"
+        advice = f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`."
+        if copy.volume in snapshot.info.volumes_without_usable_copy:
+            advice = (
+                "The volume has no current copy. When the node is up, save this one. "
+                f"To go on with it, run `orch volume create --node {target}`. "
+                f"If you no longer need it, run `orch volume rm --node {target}`."
+            )
         yield ClusterProblem(
             f"volume/{copy.id}",
             _WARNING,
@@ -246,7 +253,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             copy.volume,
             summary,
             cause,
-            f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`.",
+            advice,
             export_command(copy.volume, node),
             since_unix_ms=copy.meta.updated_at_unix_ms,
             stack=next((stacks.get(each.service_name, "") for each in copy.replicas), users.get(copy.volume, "")),

@@ -25,6 +25,7 @@ from orch_manager.members.view import MemberView, members_of
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
+from orch_manager.state.volume_copies import has_usable_copy, known_state
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
@@ -208,6 +209,10 @@ class ClusterApi:
         )
         response.faulted_networks.extend([item for item in faulted if isinstance(item, Network)][:_FAULT_WARNINGS])
         response.left_behind_volumes.extend(self._left_behind()[:_LEFT_BEHIND_VOLUMES])
+        for copy in response.left_behind_volumes:
+            copy.state = known_state(copy)
+        volumes = sorted({copy.volume for copy in response.left_behind_volumes})
+        response.volumes_without_usable_copy.extend(name for name in volumes if not has_usable_copy(self._store, name))
         response.warnings.extend(
             f"{node.description.hostname} cannot start tasks: {problems}"
             for node in nodes
@@ -222,7 +227,7 @@ class ClusterApi:
         copies = (
             copy
             for copy in self._store.all(VolumeCopy)
-            if must_keep(copy.state) or copy.volume.startswith(ORPHAN_PREFIX)
+            if must_keep(known_state(copy)) or copy.volume.startswith(ORPHAN_PREFIX)
         )
         return [copy for copy in copies if not prefix or owns_name(self._store, prefix, Volume, copy.volume)]
 

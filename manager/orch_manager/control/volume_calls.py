@@ -24,9 +24,10 @@ from orch_manager.state.volume_copies import (
     DIVERGED,
     copy_on,
     forget,
-    has_current_copy,
+    has_usable_copy,
     held_copies,
     kept_copies,
+    known_state,
     node_name,
     record_created,
     require_deletable,
@@ -177,12 +178,13 @@ class VolumeCalls:
     async def _prepare_creation(self, call: VolumeCreateCall, nodes: Sequence[Node]) -> None:
         copies = [copy_on(self._store, call.name, node.id) for node in nodes]
         call.is_expected = any(copy is not None and copy.state == CURRENT for copy in copies)
-        is_diverged = any(copy is not None and copy.state == DIVERGED for copy in copies)
-        if call.holds_data and is_diverged and has_current_copy(self._store, call.name):
+        is_diverged = any(copy is not None and known_state(copy) == DIVERGED for copy in copies)
+        if call.holds_data and is_diverged and has_usable_copy(self._store, call.name):
             raise FailedPrecondition(
                 f"cannot create volume {call.name}",
                 "the copy on that node has diverged, and another one is current",
-                "to return to it, scale its users to 0, remove the current copy with orch volume rm --node, and repeat",
+                "to return to it, scale its users to 0, save the current copy with orch volume export, "
+                "remove that copy with orch volume rm --node, and repeat",
             )
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")

@@ -16,7 +16,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.state import volume_copies
-from orch_manager.state.volume_copies import CURRENT, REPLACED, UNUSED
+from orch_manager.state.volume_copies import CURRENT, REPLACED, UNUSED, known_state
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
@@ -74,7 +74,7 @@ class VolumeInventory:
                 with self._store.watch(VolumeCopy) as watch:
                     async for event in watch:
                         for copy in () if isinstance(event, Resync) else (event.old, event.new):
-                            if isinstance(copy, VolumeCopy) and copy.state not in (CURRENT, UNUSED):
+                            if isinstance(copy, VolumeCopy) and known_state(copy) not in (CURRENT, UNUSED):
                                 start(copy.node_id)
             finally:
                 self._registry.on_attach = lambda _node_id: None
@@ -101,8 +101,14 @@ class VolumeInventory:
             listed = result.volume_list
             await self._update_notes(node_id, listed)
             changes = _differences(before, listed, names, is_pruned)
-            for first in range(0, len(changes), _CHANGES_PER_WRITE):
-                write = partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
+            writes = [
+                partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
+                for first in range(0, len(changes), _CHANGES_PER_WRITE)
+            ]
+            for name, below in {volume.name: volume.superseded_below for volume in listed.volumes}.items():
+                if (copy := before.get(name)) and known_state(copy) == CURRENT and copy.generation < below:
+                    writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
+            for write in writes:
                 with translate_errors("cannot record the volumes of a node"):
                     await self._store.update(write, reason="volume inventory")
         except OrchError as error:
@@ -115,7 +121,8 @@ class VolumeInventory:
         a copy that has become current again are cleared.
         """
         for volume in listed.volumes:
-            if (copy := volume_copies.copy_on(self._store, volume.name, node_id)) is None:
+            copy = volume_copies.copy_on(self._store, volume.name, node_id) or VolumeCopy(volume=volume.name)
+            if not copy.id and not volume.is_kept:
                 continue
             is_noted = copy.generation < volume.superseded_below
             below = volume.superseded_below
@@ -169,7 +176,8 @@ def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | V
     in_use = {volume for task in tasks for volume in volume_copies.local_volumes(task)}
     for change in changes:
         if isinstance(change, LocalVolume):
-            if change.name not in in_use:
+            is_refused = change.is_kept or change.superseded_below  # so no such task starts
+            if is_refused or change.name not in in_use:
                 volume_copies.record_found(transaction, node_id, change)
         elif change.volume not in in_use and transaction.get(VolumeCopy, change.id) == change:
             transaction.delete(VolumeCopy, change.id)

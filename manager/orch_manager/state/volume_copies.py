@@ -90,13 +90,22 @@ def copy_on(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy | None
     return reader.get(VolumeCopy, _copy_id(volume, node_id))
 
 
+def known_state(copy: VolumeCopy) -> VolumeCopyState.ValueType:
+    """Returns the state of a copy, given what its node has reported.
+
+    A copy that was replaced after the managers' backup stays current on record, or its users would start empty.
+    """
+    return DIVERGED if copy.superseded_below > copy.generation else copy.state
+
+
 def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> VolumeCopyState.ValueType:
     """Returns the state of a copy that a node has listed. After a restore or a rejoin, the record alone is wrong."""
     copy = copy_on(reader, found.name, node_id) or VolumeCopy()
     known_below = copy.generation + 1 if copy.state == SUPERSEDED else copy.generation
     if found.superseded_below > known_below:
         return DIVERGED  # it was replaced, and nothing shows that its data went along
-    has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not found.used_by
+    is_mounted = bool(found.used_by) and not found.is_kept
+    has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not is_mounted
     return LEFT_BEHIND if has_unknown_data and has_current_copy(reader, found.name) else copy.state
 
 
@@ -110,11 +119,16 @@ def has_current_copy(reader: StoreReader, volume: str) -> bool:
     return any(copy.state == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
 
 
+def has_usable_copy(reader: StoreReader, volume: str) -> bool:
+    """Returns whether a volume has a current copy that its node does not refuse."""
+    return any(known_state(copy) == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
+
+
 def kept_copies(
     reader: StoreReader, node_id: str, listed: Iterable[LocalVolume] = ()
 ) -> dict[str, VolumeCopyState.ValueType]:
     """Returns the states of a node's copies that must be kept, by volume. `listed` is what its disk has."""
-    states = {copy.volume: copy.state for copy in reader.find(VolumeCopy, node_id=node_id)}
+    states = {copy.volume: known_state(copy) for copy in reader.find(VolumeCopy, node_id=node_id)}
     states |= {found.name: actual_state(reader, node_id, found) for found in listed}
     return {volume: state for volume, state in states.items() if must_keep(state)}
 
@@ -148,7 +162,7 @@ def replica_names(replicas: Iterable[VolumeReplicas]) -> list[str]:
 def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
     """Returns the volumes of an assigned task whose data is on its node, with the generation of each copy."""
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
-    return {copy.volume: copy.generation for copy in copies if copy is not None and copy.state == CURRENT}
+    return {copy.volume: copy.generation for copy in copies if copy and copy.state in (CURRENT, LEFT_BEHIND)}
 
 
 def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
@@ -234,8 +248,10 @@ def record_created(transaction: Transaction, volume: str, node_id: str, *, holds
     With `holds_data`, the copy becomes current, unless it was replaced by one that still exists.
     """
     copy = _editable(transaction, volume, node_id)
-    if holds_data and copy.state != CURRENT and not (copy.state in REPLACED and has_current_copy(transaction, volume)):
-        copy.generation += copy.state in REPLACED
+    state = known_state(copy)
+    if holds_data and state != CURRENT and not (state in REPLACED and has_usable_copy(transaction, volume)):
+        if state in REPLACED:
+            copy.generation = max(copy.generation + 1, copy.superseded_below)
         copy.state, copy.is_shared = CURRENT, not copy.replicas
     _save(transaction, copy)
 
@@ -248,9 +264,25 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
         return
     if found.superseded_below:
         copy.state, copy.generation = diverged_state(cluster_of(transaction)), found.superseded_below - 1
+    elif found.is_kept and any(map(_is_successor, copies_of(transaction, found.name))):
+        copy.state = diverged_state(cluster_of(transaction))  # its host was removed before it could learn that
     elif not found.is_empty:
         copy.state, copy.is_shared = LEFT_BEHIND if has_current_copy(transaction, found.name) else CURRENT, True
     _save(transaction, copy)
+
+
+def _is_successor(copy: VolumeCopy) -> bool:
+    """Returns whether an import or a move has put a copy in another's place. Those of global tasks stand alone."""
+    slots = {slot for entry in copy.replicas for slot in entry.slots}
+    return copy.state == CURRENT and copy.generation > 0 and slots != {0}
+
+
+def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) -> None:
+    """Records that a node refuses a current copy, unless the record has changed since the node was asked."""
+    if transaction.get(VolumeCopy, stored.id) == stored and diverged_state(cluster_of(transaction)) == DIVERGED:
+        copy = copy_of(stored)
+        copy.superseded_below = below
+        transaction.update(copy)
 
 
 def forget(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
@@ -337,7 +369,7 @@ def record_restored(
     if new.state != CURRENT:
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT
-    new.generation += 1
+    new.generation = max(new.generation + 1, new.superseded_below)
     new.ClearField("hold")
     for old in replaced:
         for entry in old.replicas:

@@ -34,3 +34,18 @@ def test_a_node_protects_a_diverged_copy_that_the_managers_do_not_know(tmp_path:
     with pytest.raises(VolumeInUse, match="data that no other has"):
         volumes.remove("data")
     volumes.remove("data", even_if_kept=True)
+
+
+def test_a_host_that_joins_mounts_its_earlier_data_only_if_the_managers_expect_it(tmp_path: Path) -> None:
+    """A global task is assigned before the leader has seen the disk."""
+    volumes, task = VolumeStore(tmp_path), Task(id="t1")
+    Path(volumes.ensure("data").path, "orders").touch()
+    volumes.ensure("empty")
+    volumes.keep_all()
+    assert not volumes.is_kept("empty")
+    task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+    image, node = Mock(config=Mock(volumes=())), NodeFacts("n1", "one")
+    with pytest.raises(TaskFailure, match="earlier copy of volume data"):
+        build_mounts(task, image, (), node=node, volumes=volumes, mounted={}, binds={})
+    task.expected_volumes["data"] = 0
+    assert build_mounts(task, image, (), node=node, volumes=volumes, mounted={}, binds={})

@@ -307,3 +307,12 @@ def test_the_cost_grows_linearly(make: Callable[[int], Snapshot]) -> None:
 def test_a_chain_of_dependencies_follows_from_its_first_link() -> None:
     """Nesting would be as deep as the chain, which the command and the page cannot print."""
     assert {each.caused_by for each in find_problems(_waiting_chain(5))} == {"", "service/web/crash"}
+
+
+def test_a_volume_without_a_usable_copy_is_not_only_offered_for_removal() -> None:
+    """After a restore of the managers, the copy that is left behind has the latest data."""
+    snapshot = healthy()
+    snapshot.info.left_behind_volumes.add(id="n1/data", volume="data", node_id="n1")
+    assert "volume create" not in find_problems(snapshot)[0].advice
+    snapshot.info.volumes_without_usable_copy.append("data")
+    assert "orch volume create --node node-1 data" in find_problems(snapshot)[0].advice

@@ -135,10 +135,8 @@ def build_mounts(
             case types.MOUNT_TYPE_VOLUME:
                 if not source:
                     source = anonymous_name(container_key(task), target)
-                # Just after a rejoin, the managers do not know yet that this node has a replaced copy.
-                is_checked = source in task.expected_volumes or volumes.superseded_below(source)
-                if is_checked and mount.target not in mounted:
-                    _require_data(volumes, source, task.expected_volumes.get(source, 0), node)
+                if mount.target not in mounted:
+                    _check_copy(volumes, source, task, node)
                 mounts[target] = volume(mount, source, target, point=mounted.get(mount.target))
             case _:
                 raise TaskFailure(
@@ -162,9 +160,17 @@ def _tmpfs(mount: types.Mount, target: str) -> OciMount:
     return {"destination": target, "type": "tmpfs", "source": "tmpfs", "options": options}
 
 
-def _require_data(volumes: VolumeStore, name: str, generation: int, node: NodeFacts) -> None:
+def _check_copy(volumes: VolumeStore, name: str, task: objects.Task, node: NodeFacts) -> None:
+    """Refuses a missing or outdated copy. Just after a join, the managers do not know yet what this node has."""
     try:
-        volumes.require(name, generation, node.hostname)
+        if name in task.expected_volumes or volumes.superseded_below(name):
+            volumes.require(name, task.expected_volumes.get(name, 0), node.hostname)
+        elif volumes.is_kept(name):
+            raise TaskFailure(
+                f"{node.hostname} has an earlier copy of volume {name}, which the managers did not expect; "
+                "orch volume ls shows whether the next task can use it",
+                types.FAILURE_REASON_MOUNT,
+            )
     except VolumeError as error:
         raise TaskFailure(str(error), types.FAILURE_REASON_MOUNT) from error
 
