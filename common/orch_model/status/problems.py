@@ -244,7 +244,8 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             advice = (
                 "The volume has no current copy. When the node is up, save this one. "
                 f"To go on with it, run `orch volume create --node {target}`. "
-                f"If you no longer need it, run `orch volume rm --node {target}`."
+                "To go on with another copy, choose that one first, or the volume starts empty. "
+                f"Then run `orch volume rm --node {target}`."
             )
         yield ClusterProblem(
             f"volume/{copy.id}",
