@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -84,6 +85,8 @@ class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
             try:
                 await super().__aexit__(kind, error, traceback)
             except ExceptionGroup:
-                # Since Python 3.13, asyncio repeats the cancellation. It must not interrupt the caller's clean-up.
-                await asyncio.sleep(0)
+                # Since Python 3.13, asyncio repeats any cancellation, even one from before the group. Take it here,
+                # so that it does not interrupt the caller's clean-up. The guard raises it again if it is new.
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0)
                 raise

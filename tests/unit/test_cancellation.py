@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -14,14 +16,19 @@ import pytest
 
 from orch_agent.faults import FaultBoundary
 from orch_agent.host import processes
+from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
+from orch_agent.session.relay import RelayServer
 from orch_proto.dispatcher_pb2 import ManagerMessage
+from orch_proto.node_pb2 import NodeCall, RelayCall
 from orch_proto.objects_pb2 import NodeDescription
+from orch_proto.types_pb2 import TASK_STATE_STARTING
 from orch_rpc.errors import Unavailable, rpc_errors
 from orch_support.cancellation import CancellationGuard, TaskGroup
 from simulation.virtual_time import run
 from turns import pass_turns, turns_that_lose_a_cancellation
+from unit.agent.worker_rig import ScriptedNode, assigned, cancel_controllers, make_node, make_task
 
 
 def broken_stream() -> grpc.aio.AioRpcError:
@@ -45,6 +52,13 @@ async def stop_slowly() -> None:
         await asyncio.Event().wait()
     finally:
         await pass_turns(3)
+
+
+async def fail_to_clean_up(*_arguments: object) -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        raise OSError("cannot clean up")
 
 
 async def child_fails_during_the_body() -> None:
@@ -110,8 +124,9 @@ def test_a_failure_alone_is_not_a_cancellation(attempt: Callable[[], Awaitable[N
     run(scenario())
 
 
-def test_a_timeout_around_a_failing_group_is_a_timeout() -> None:
-    """A timeout cancels the task too, and must recognise its own cancellation."""
+def test_a_timeout_around_a_failing_group_is_a_timeout(caplog: pytest.LogCaptureFixture) -> None:
+    """A timeout cancels the task too, and must recognise its own cancellation. The child's error is logged."""
+    caplog.set_level(logging.INFO, "orch")
 
     async def scenario() -> None:
         async with asyncio.timeout(0):
@@ -119,6 +134,7 @@ def test_a_timeout_around_a_failing_group_is_a_timeout() -> None:
 
     with pytest.raises(TimeoutError):
         run(scenario())
+    assert "AioRpcError" in caplog.text
 
 
 @pytest.mark.parametrize("boundary", [CancellationGuard, rpc_errors, lambda: FaultBoundary("test")])
@@ -187,6 +203,31 @@ def test_a_cancelled_session_does_not_reconnect(messages: list[ManagerMessage]) 
         await client.run()
 
     assert run(turns_that_lose_a_cancellation(keep_sessions)) == []
+
+
+def test_a_cancelled_call_sends_no_answer() -> None:
+    """Its session has ended, and would wait for an answer that nobody reads."""
+    node = Mock(_stats=Mock(for_tasks=fail_to_clean_up), _serve_call=fail_to_clean_up, _image_slot=nullcontext)
+    lost_by_calls = run(turns_that_lose_a_cancellation(lambda: NodeCallHandler.handle(node, NodeCall(task_stats={}))))
+    lost_by_relays = run(turns_that_lose_a_cancellation(lambda: RelayServer.respond(node, RelayCall(), AsyncMock())))
+    assert (lost_by_calls, lost_by_relays) == ([], [])
+
+
+def test_a_cancelled_controller_keeps_its_container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An error while orchd stops is not a failure of the task. The next orchd adopts the container."""
+    runtime = ScriptedNode()
+    monkeypatch.setattr(runtime, "run", fail_to_clean_up)
+
+    async def scenario() -> int:
+        async with TaskGroup() as group:
+            node = make_node(tmp_path, group, runtime)
+            await node.worker.runtime_connected()
+            node.worker.apply_assignments(assigned(make_task()))
+            await node.until("t1", TASK_STATE_STARTING)
+            cancel_controllers(node.worker)
+        return node.state_of("t1")
+
+    assert (asyncio.run(scenario()), runtime.deleted) == (TASK_STATE_STARTING, [])
 
 
 def test_a_cancelled_task_kills_a_child_that_ignores_sigterm(monkeypatch: pytest.MonkeyPatch) -> None:

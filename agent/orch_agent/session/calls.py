@@ -35,6 +35,7 @@ from orch_model.volumes.drivers import ANONYMOUS_LABEL
 from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard
 
 log = loggers.get("calls")
 
@@ -119,23 +120,24 @@ class NodeCallHandler:
         """Handles a call and returns its result or error."""
         result = calls.NodeCallResult(call_id=call.call_id)
         try:
-            match call.WhichOneof("call"):
-                case "task_stats":
-                    stats = await self._stats.for_tasks(set(call.task_stats.task_ids))
-                    result.task_stats.CopyFrom(calls.TaskStatsResult(stats=stats))
-                case "network_examine":
-                    result.network_examine.CopyFrom(await self._doctor.run_step(call.network_examine))
-                case "image_transfers":
-                    result.image_transfers.CopyFrom(calls.ImageTransfersResult(transfers=self._transfers()))
-                case "routes_served":
-                    result.routes_served = self._serves_routes(call.routes_served)
-                case "ports_try":
-                    trials = await try_ports(self._network, call.ports_try.ports)
-                    result.ports_try.CopyFrom(calls.PortsTryResult(trials=trials))
-                case kind:
-                    if kind in CALLS_AFTER_REMOVALS:
-                        await self._wait_for_removals()
-                    result = await run_for_client(call.client, lambda: self._handle_call(call))
+            with CancellationGuard():
+                match call.WhichOneof("call"):
+                    case "task_stats":
+                        stats = await self._stats.for_tasks(set(call.task_stats.task_ids))
+                        result.task_stats.CopyFrom(calls.TaskStatsResult(stats=stats))
+                    case "network_examine":
+                        result.network_examine.CopyFrom(await self._doctor.run_step(call.network_examine))
+                    case "image_transfers":
+                        result.image_transfers.CopyFrom(calls.ImageTransfersResult(transfers=self._transfers()))
+                    case "routes_served":
+                        result.routes_served = self._serves_routes(call.routes_served)
+                    case "ports_try":
+                        trials = await try_ports(self._network, call.ports_try.ports)
+                        result.ports_try.CopyFrom(calls.PortsTryResult(trials=trials))
+                    case kind:
+                        if kind in CALLS_AFTER_REMOVALS:
+                            await self._wait_for_removals()
+                        result = await run_for_client(call.client, lambda: self._handle_call(call))
         except Exception as error:
             failure = call_error(error)
             if failure.code == "INTERNAL":

@@ -44,7 +44,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_rpc.batching import log_batches
 from orch_support import loggers
-from orch_support.cancellation import TaskGroup
+from orch_support.cancellation import CancellationGuard, TaskGroup
 from orch_support.fair_share import FairSlots
 
 log = loggers.get("relay")
@@ -128,7 +128,7 @@ class RelayServer:
         """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client."""
         client = ClientStream(stream)
         try:
-            with self._image_slot(call):
+            with CancellationGuard(), self._image_slot(call):
                 await self._serve_call(call, client)
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             raise

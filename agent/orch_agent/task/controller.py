@@ -43,6 +43,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.errors import InvalidConfig
 from orch_support import loggers
+from orch_support.cancellation import CancellationGuard
 from orch_support.clock import now_unix_ms
 from orch_support.waiting import run_unless, wait_until
 
@@ -176,7 +177,8 @@ class TaskController:
             await self._clean_up()
             return
         try:
-            await self._run_life_cycle()
+            with CancellationGuard():
+                await self._run_life_cycle()
         except TaskFailure as failure:
             self._fail(failure)
         except (LinkLost, LinkRefused) as error:
