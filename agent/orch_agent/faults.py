@@ -17,7 +17,7 @@ _LOGGED: Final = RateLimit(1 / 60, 1)
 
 @dataclass(frozen=True, slots=True)
 class FaultBoundary:
-    """A context manager that logs an exception in its block, and goes on after it unless the task was cancelled."""
+    """A context manager that logs an exception in its block, and suppresses it unless the task was cancelled."""
 
     #: The task, service or network that the block works on.
     object_id: str

@@ -88,8 +88,8 @@ class TarStream:
         """Reads from `source`, which is already decompressed.
 
         The archive must have its end marker, and only padding may follow: otherwise entries may have been lost.
-        It may also end with the last byte of a file, in the middle of a block. That is what the many Go programs
-        send that close their writer too late, whereas an interrupted writer leaves whole blocks.
+        It may also end with the last byte of a file, in the middle of a block. Many Go programs send that, because
+        they close their writer too late. An interrupted writer leaves whole blocks instead.
 
         With `has_digest`, the caller verifies the content, so the archive may end after any entry, as layers do.
         With `strict`, there is no exception for Go programs, and times after the year 2262 are kept.
