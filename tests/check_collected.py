@@ -14,9 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tiers import Tier, tier_of
+from tiers import PROMISES, Tier, is_named, named_tests, tier_of
 
-PROMISES = "docs/promises.md"
 #: The tests in these directories run real clusters.
 CLUSTER_DIRECTORIES = ("cluster/", "faults/", "gateway/", "journeys/", "web/")
 
@@ -31,7 +30,7 @@ class CollectedFiles:
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
         self.paths.add(item.path)
-        self.tiers[item.nodeid.removeprefix("tests/")] = tier_of(item)
+        self.tiers[item.nodeid] = tier_of(item)
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         # A module that skips itself is not lost: every run reports it, with the reason.
@@ -58,11 +57,11 @@ def unguarded_promises(readme: str, page: str, tiers: Mapping[str, Tier]) -> Ite
         if bullet not in rows:
             yield f'"{bullet}" is in the README, but has no row'
     for promise, cell in rows.items():
-        names = re.findall(r"`(.+?)`", cell)
+        names = named_tests(cell)
         if not any(name.startswith(CLUSTER_DIRECTORIES) for name in names):
             yield f'"{promise}" names no test on a real cluster'
         for name in names:
-            tests = [test for test in tiers if test == name or test.startswith((f"{name}::", f"{name}["))]
+            tests = [test for test in tiers if is_named(test, name)]
             if not tests:
                 yield f"{name} does not exist"
             for test in tests:

@@ -5,10 +5,13 @@ PYTEST_DONT_REWRITE, because check_collected.py imports it before pytest starts.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Generator, Iterable
 from enum import StrEnum
 
 import pytest
+
+PROMISES = "docs/promises.md"
 
 
 class Tier(StrEnum):
@@ -30,6 +33,22 @@ def tier_of(item: pytest.Item) -> Tier:
     return Tier.LONG if item.get_closest_marker("long") else Tier.DEFAULT
 
 
+def named_tests(text: str) -> list[str]:
+    """Returns the files, tests and cases that a part of the page of promises names."""
+    return re.findall(r"`(.+?)`", text)
+
+
+def is_named(test_id: str, name: str) -> bool:
+    """Returns whether a name on the page of promises stands for a test."""
+    test_id = test_id.removeprefix("tests/")
+    return test_id == name or test_id.startswith((f"{name}::", f"{name}["))
+
+
+def _guards_a_promise(item: pytest.Item) -> bool:
+    names = named_tests((item.config.rootpath / PROMISES).read_text())
+    return tier_of(item) is Tier.PROMISE or any(is_named(item.nodeid, name) for name in names)
+
+
 def promised(cases: Iterable[object], *chosen: object) -> list[object]:
     """Returns the cases of a parametrised test, with the chosen ones marked `promise`."""
     marked = list(cases)
@@ -42,7 +61,7 @@ def promised(cases: Iterable[object], *chosen: object) -> list[object]:
 def pytest_addoption(parser: pytest.Parser) -> None:
     names = [tier.value for tier in Tier]
     parser.addoption("--tier", action="append", choices=names, help="run only the tests of this tier; repeatable")
-    parser.addoption("--forbid-skips", action="store_true", help="fail a test that is skipped")
+    parser.addoption("--require-promises", action="store_true", help="fail if the test of a promise is skipped")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -60,6 +79,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Keeps a promise from dropping out of CI unnoticed, for example because a program is missing."""
     report = yield
-    if report.skipped and isinstance(report.longrepr, tuple) and item.config.getoption("forbid_skips"):
-        report.outcome, report.longrepr = "failed", f"this test must not be skipped. {report.longrepr[2]}"
+    if report.skipped and item.config.getoption("require_promises") and _guards_a_promise(item):
+        report.outcome, report.longrepr = "failed", f"this test guards a promise, but was skipped: {report.longrepr}"
     return report

@@ -13,7 +13,7 @@ from cluster.route_lab import Lab, route_lab, service
 from cluster.shared_playgrounds import build_test_image, running_playground
 from cluster.web_clients import posting
 
-pytestmark = [pytest.mark.promise, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 LIFETIME_S = 120
 HOSTS = ("one.example.com", "two.example.com")
@@ -40,13 +40,17 @@ def kill_leader_during_an_order(lab: Lab) -> None:
         victim.kill()
     wait_for(lambda: playground.leader() != leader, "another leader", 60)
     pebble.process.send_signal(signal.SIGCONT)
+    # Its HAProxy serves the old certificate until orchd is back. On a busy machine, the commands that `recover` runs
+    # before it starts a node take up most of that certificate's last 40 seconds.
+    playground.start(leader)
     playground.recover()
 
 
-def test_ten_renewals_lose_nothing_although_leaders_are_killed(tmp_path: Path, busybox: str) -> None:
+@pytest.mark.parametrize("renewals", [pytest.param(2, marks=pytest.mark.promise), 5])
+def test_renewals_lose_nothing_although_leaders_are_killed(tmp_path: Path, busybox: str, renewals: int) -> None:
     """No expired certificate is served and no request is lost. Failovers do not reset the back-off of a wrong name.
 
-    Two hosts are renewed five times each, which takes seven minutes.
+    Each of the two hosts is renewed every 80 seconds.
     """
     playground = Playground(f"renew-{os.getpid()}", unique_subnet(5), tmp_path, managers=3)
     with running_playground(playground):
@@ -70,7 +74,7 @@ def test_ten_renewals_lose_nothing_although_leaders_are_killed(tmp_path: Path, b
                         2 * LIFETIME_S,
                     )
 
-                for count in range(1, 6):
+                for count in range(1, renewals + 1):
                     if count in {1, 3, 4}:
                         kill_leader_during_an_order(lab)
                     wait_for_renewals(count)

@@ -70,8 +70,14 @@ def test_a_hang_that_survives_its_interruption_ends_too(tmp_path: Path) -> None:
 
 def test_the_last_line_counts_every_group(tmp_path: Path) -> None:
     """That includes a command without tests, a group in the background, and a promise that was skipped."""
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/promises.md").write_text("| Kept. | `test_it.py::test_skipped` |")
     tests = "import pytest\ndef test_good(): pass\ndef test_skipped(): pytest.skip('no browser')\n"
-    script = "group lint false; in_background test_group one $1 --forbid-skips; test_group two $1; finish_background"
+    script = """
+        group lint false
+        in_background test_group one $1 --require-promises
+        test_group two $1
+        finish_background"""
     assert run_groups(tmp_path, tests, script) == (
         1,
         ["FAILED lint (exit status 1)", "FAILED test_it::test_skipped", "FAILED: 2 passed, 2 failed, 1 skipped"],
