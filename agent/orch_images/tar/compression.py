@@ -16,7 +16,7 @@ from orch_images.digests import CHUNK_BYTES, ByteSource
 from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import EXPANSION_ALLOWANCE_BYTES, EXPANSION_RATIO, XZ_MEMORY_BYTES, ZSTD_WINDOW_BYTES
 
-_GZIP = b"\x1f\x8b"
+_GZIP = b"\x1f\x8b\x08"
 _XZ = b"\xfd7zXZ\x00"
 #: Includes the start of the first block, to avoid matching a plain tar whose first file name starts with "BZh".
 _BZIP2 = re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)")

@@ -6,6 +6,7 @@ Sources: POSIX.1-2017 pax (ustar and extended headers); the GNU tar manual (long
 """
 
 import enum
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from decimal import Decimal, InvalidOperation
@@ -25,6 +26,8 @@ XATTR_PREFIX = "SCHILY.xattr."
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 #: tar fills up its last record, which has 10 KiB by default and a few MiB at most on tapes.
 _MAX_PADDING_BYTES = 2 << 20
+#: `docker build` appends a Dockerfile from outside the context under this name, and then sends no end marker.
+_ADDED_DOCKERFILE = re.compile(r"\.dockerfile\.[0-9a-f]{20}")
 
 
 class TarEntryKind(enum.Enum):
@@ -98,6 +101,7 @@ class TarStream:
         self._source = source
         self._limits = limits
         self._has_digest = has_digest
+        self._needs_end_marker = not has_digest
         self._strict = strict
         self._rest = rest or (lambda _data: None)
         self._buffer = b""
@@ -144,6 +148,8 @@ class TarStream:
                     long_target = body.partition(b"\0")[0]
                 continue
             entry = self._entry(header, pax, long_name, long_target)
+            if _ADDED_DOCKERFILE.fullmatch(entry.name) and not self._strict:
+                self._needs_end_marker = False
             self._content_left = entry.size
             self._padding = -entry.size % BLOCK_BYTES
             if entry.kind is TarEntryKind.FILE and (flag == b"S" or _SPARSE_MAP in pax or "GNU.sparse.major" in pax):
@@ -214,7 +220,7 @@ class TarStream:
     def _header(self) -> bytes | None:
         block = self._exactly(BLOCK_BYTES)
         if not block:
-            if not self._has_digest:
+            if self._needs_end_marker:
                 reason = "it is truncated before its end marker, or its writer was not closed"
                 raise _malformed(reason if self._entries else "it is empty")
             return None

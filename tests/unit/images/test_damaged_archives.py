@@ -29,6 +29,7 @@ WHOLE = tar(
     *(entry(f"x/{name}", CONTENT, uid=os.getuid(), gid=os.getgid()) for name in "abc"),
 )
 SECOND_FILE = WHOLE.index(b"x/b")
+ADDED_DOCKERFILE = ".dockerfile.0123456789abcdef0123"
 COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": gzip.compress,
     "bzip2": bz2.compress,
@@ -105,6 +106,20 @@ def test_unclosed_go_writer_is_accepted(tmp_path: Path) -> None:
     """An archive may end with the last byte of a file."""
     copy_to_container(WHOLE[: WHOLE.rindex(CONTENT) + len(CONTENT)], tmp_path)
     assert (tmp_path / "x/c").read_bytes() == CONTENT
+
+
+@pytest.mark.parametrize("names", [(".dockerignore", ADDED_DOCKERFILE), (ADDED_DOCKERFILE, ".dockerignore")])
+def test_a_context_with_an_added_dockerfile_is_accepted(names: tuple[str, str], tmp_path: Path) -> None:
+    """`docker build -f -` sends no end marker, even if its last file fills a block."""
+    context = tar(*(entry(name, b"#" * 512) for name in names)).rstrip(b"\0")
+    read_upload(context, tmp_path)
+    with pytest.raises(ArchiveRefused):
+        read_upload(context[:-512], tmp_path)
+
+
+def test_two_bytes_do_not_make_a_damaged_archive(tmp_path: Path) -> None:
+    """ADD copies a binary file that happens to start like gzip."""
+    add(b"\x1f\x8b\x01" + CONTENT, tmp_path)
 
 
 def test_no_input_is_not_an_archive(tmp_path: Path) -> None:
