@@ -28,6 +28,7 @@ from orch_proto.objects_pb2 import (
     Task,
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_proto.version import VERSION
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.storage import bootstrap_cluster
 from orch_support.cancellation import TaskGroup
@@ -170,5 +171,29 @@ def test_a_node_that_may_be_down_loses_its_session(tmp_path: Path, monkeypatch: 
         assert is_down(registry, "a")
         assert registry.sessions["a"].end_reason == SessionEnd(reason="no heartbeat", reconnect=True)
         assert registry.liveness.expects("a")
+
+    run_as_leader(tmp_path, scenario)
+
+
+def test_a_new_leader_waits_for_a_manager_that_is_being_upgraded(tmp_path: Path) -> None:
+    """The former leader's node has announced its restart only to itself. It still gets the time for one."""
+
+    def change(transaction: Transaction) -> None:
+        cluster = transaction.edit(Cluster, "cluster")
+        cluster.spec.dispatcher.heartbeat_period_ms = 5000
+        transaction.update(cluster)
+        for name, version in (("old", "0.1.0"), ("new", VERSION)):
+            transaction.create(Node(id=name, role=NODE_ROLE_MANAGER, description={"engine": {"version": version}}))
+
+    async def scenario(former: SessionRegistry) -> None:
+        await former.store.update(change, reason="test")
+        registry = SessionRegistry(former.store, clock=SystemClock(), ids=IdSource())
+        async with TaskGroup() as group:
+            leading = group.create_task(registry.run())
+            await until(lambda: registry.is_leader)
+            leading.cancel()
+        liveness = registry.liveness
+        assert liveness.overdue(liveness.check_at_s) == ["a", "b", "new"]
+        assert liveness.silence_s("old", liveness.check_at_s) == 120
 
     run_as_leader(tmp_path, scenario)
