@@ -298,7 +298,7 @@ class Manager:
             ListenOptions(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
             all_servicers=self._add_all,
             joining_servicers=lambda server: add_CAServicer_to_server(self._authority, server),
-            interceptors=[StateRequired(self.store), OldClientCheck(), *interceptors],
+            interceptors=[StateRequired(self.store), OldClientCheck(self.store), *interceptors],
             observer=self.metrics.rpc_served,
             nodes=lambda: self.store.counts()[Node],
         )

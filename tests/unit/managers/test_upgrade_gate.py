@@ -25,13 +25,14 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade import conversions, converter, gate
 from orch_manager.upgrade.gate import is_paused
 from orch_model.compatibility import SCHEMA_VERSION, reads_schema
+from orch_model.volumes.copies import keep_refusal
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import CHANGE_ACTION_CREATE, Cluster, Config, Node
 from orch_proto.raft_pb2 import RaftJoinRequest
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_MANAGER, NODE_ROLE_WORKER
-from orch_proto.types_pb2 import VOLUME_COPY_STATE_LEFT_BEHIND, VolumeCopyState
+from orch_proto.types_pb2 import OBJECT_KIND_SECRET, VOLUME_COPY_STATE_LEFT_BEHIND, VolumeCopyState
 from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening, unix_channel
 from orch_rpc.errors import rpc_errors
@@ -224,5 +225,47 @@ def test_an_old_client_is_refused_only_what_it_cannot_read(tmp_path: Path, monke
                 await ControlStub(old).CallNodes(request)
             async with files.as_local() as (_, new):
                 assert await new.CallNodes(request) == response
+
+    asyncio.run(scenario())
+
+
+def test_an_old_client_is_not_told_that_there_is_no_login(tmp_path: Path) -> None:
+    """0.1.0 looks for logins among the secrets. Its commands for real secrets keep working."""
+    listing = control.ListRequest(kind=OBJECT_KIND_SECRET, paged=True)
+
+    async def scenario() -> None:
+        async with (
+            halfway(tmp_path) as (files, store, client),
+            grpc.aio.insecure_channel(f"unix:{files.socket}") as channel,
+        ):
+            old = ControlStub(channel)
+            await store.update(report_new_version, reason="test")
+            await old.List(listing)
+            await old.SetLogin(control.SetLoginRequest(login={"registry": "r.test", "identity_token": "token"}))
+            with raises_with(orch.FailedPrecondition, "too old", VERSION), rpc_errors():
+                await old.List(listing)
+            with raises_with(orch.FailedPrecondition, "too old", VERSION), rpc_errors():
+                await old.Remove(control.RemoveRequest(kind=OBJECT_KIND_SECRET, reference="login.r.test"))
+            with pytest.raises(orch.NotFound), rpc_errors():
+                await old.Remove(control.RemoveRequest(kind=OBJECT_KIND_SECRET, reference="other"))
+            listing.brief = True
+            await old.List(listing)
+            assert await client.secrets.list() == []
+
+    asyncio.run(scenario())
+
+
+def test_an_old_client_learns_that_it_cannot_remove_a_kept_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The usual advice is the command that has just failed."""
+    refusal = orch.FailedPrecondition("cannot remove it", *keep_refusal("data", "old", VOLUME_COPY_STATE_LEFT_BEHIND))
+    monkeypatch.setattr(ControlService, "CallNodes", AsyncMock(side_effect=refusal))
+
+    async def scenario() -> None:
+        async with halfway(tmp_path) as (files, store, _), grpc.aio.insecure_channel(f"unix:{files.socket}") as old:
+            await store.update(report_new_version, reason="test")
+            with raises_with(orch.FailedPrecondition, "left behind", "too old", VERSION), rpc_errors():
+                await ControlStub(old).CallNodes(control.CallNodesRequest(call={"volume_remove": {"name": "data"}}))
 
     asyncio.run(scenario())
