@@ -217,6 +217,9 @@ def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError
             "the request timed out, so its outcome is unknown",
             "check the current state before retrying",
         )
+    if kind is Unimplemented:
+        advice = "if the cluster is older than this client, run `orch node upgrade`, or use a client of its version"
+        return kind(f"cannot {doing}", f"the server does not know this call ({details or code.name})", advice)
     return kind(f"cannot {doing}", details or code.name)
 
 

@@ -35,7 +35,7 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_MANAGER, NOD
 from orch_proto.types_pb2 import OBJECT_KIND_SECRET, VOLUME_COPY_STATE_LEFT_BEHIND, VolumeCopyState
 from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening, unix_channel
-from orch_rpc.errors import rpc_errors
+from orch_rpc.errors import from_status, rpc_errors
 from orch_rpc.identity import IdentitySource
 from orch_rpc.tls import joining_channel, manager_channel
 from orch_rpc.tokens import JoinToken
@@ -269,3 +269,9 @@ def test_an_old_client_learns_that_it_cannot_remove_a_kept_copy(
                 await ControlStub(old).CallNodes(control.CallNodesRequest(call={"volume_remove": {"name": "data"}}))
 
     asyncio.run(scenario())
+
+
+def test_a_new_client_explains_a_call_that_an_old_manager_lacks() -> None:
+    """0.1.0 answers only with gRPC's own words."""
+    error = from_status(grpc.StatusCode.UNIMPLEMENTED, "Method not found!", doing="list the registry logins")
+    assert "orch node upgrade" in error.advice
