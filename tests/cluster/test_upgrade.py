@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import os
 import shutil
 import signal
@@ -9,6 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from threading import Event
 from unittest.mock import patch
@@ -17,8 +20,9 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from cluster import playground_driver
+from cluster.node_registry import busybox_image
 from cluster.old_release import OLD_VERSION, OldHosts
-from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
+from cluster.playground_driver import Playground, on_node, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from cluster.web_clients import Site
 from orch_agent.daemon.upgrade import network_process_ids
@@ -27,6 +31,7 @@ from orch_proto.objects_pb2 import Node
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening
+from unit.images.registries import DOCKER_REGISTRY, USER, RealRegistry
 
 MANAGERS, WORKER = {1, 2, 3}, 4
 HOST = "app.localhost"
@@ -135,6 +140,32 @@ def elect_one_of(playground: Playground, managers: set[int]) -> None:
     wait_for(is_elected, f"a leader among {managers}", 120)
 
 
+def deploy_private_images(playground: Playground, stack: ExitStack, busybox: str) -> None:
+    """Stores a login, and for each stage a service with its own image. The service waits for `check_pull`."""
+    leader, folder = playground.node_layout(playground.leader()), playground.folder / "registry"
+    folder.mkdir()
+    registry = on_node(leader, lambda: stack.enter_context(RealRegistry(folder, requires_login=True)))
+    services = {}
+    for stage in ("before", "halfway", "converted", "after"):
+        on_node(leader, partial(registry.push, stage, "1", busybox_image(busybox, stage)))
+        deploy = {"placement": {"constraints": [f"node.labels.{stage} == yes"]}}
+        services[stage] = {"image": f"{registry.host}/{stage}:1", "stop_signal": "KILL", "deploy": deploy}
+    auth = base64.b64encode(":".join(USER).encode()).decode()
+    (folder / "config.json").write_text(json.dumps({"auths": {registry.host: {"auth": auth}}}))
+    options = ("--name=private", "--detach", "--with-registry-auth")
+    file = playground.file(json.dumps({"services": services}))
+    playground.orch("deploy", *options, file, env={"DOCKER_CONFIG": str(folder)})
+    # The registry listens on one node's loopback. The leader has resolved the images, and the worker is to pull them.
+    registry.stop()
+    on_node(playground.node_layout(WORKER), registry.start)
+
+
+def check_pull(playground: Playground, stage: str) -> None:
+    """The worker pulls an image with the login that the old release has stored."""
+    playground.orch("node", "update", "--label-add", f"{stage}=yes", f"node-{WORKER}")
+    playground.wait_running(f"private_{stage}", 1, 60)
+
+
 def check_healing(playground: Playground) -> None:
     """The worker gets a replacement for a task that dies, with the data of its volume."""
     (task,) = playground.wait_running("app_db", 1)
@@ -162,6 +193,7 @@ def check_new_leader(playground: Playground, hosts: OldHosts, old: int) -> None:
     assert "changes are paused" in playground.orch("status", ok=False).stdout
     playground.orch("cluster", "update", "--dispatcher-heartbeat", "4s")
     check_healing(playground)
+    check_pull(playground, "halfway")
     backup = playground.folder / "halfway.backup"
     playground.orch("cluster", "backup", str(backup), node=playground.leader())
     subprocess.run([hosts.python, "-I", "-c", READ_BACKUP, backup], check=True)
@@ -178,6 +210,8 @@ def check_old_worker(playground: Playground, hosts: OldHosts) -> None:
     assert f"node-{WORKER} ({OLD_VERSION})" in playground.orch("status", ok=False).stdout
     with old_command(hosts):
         playground.orch("config", "rm", "halfway")
+        assert "too old" in playground.orch("registry", "ls", ok=False).stderr
+        check_pull(playground, "converted")
         check_healing(playground)
         assert f"runs {VERSION}, which is newer" in hosts.upgrade().stderr
 
@@ -206,6 +240,7 @@ def check_old_containers(playground: Playground) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.promise
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is missing (Debian: haproxy)")
+@pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
 def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
     """No container stops, no request fails and no node counts as down, wherever the upgrade is interrupted."""
     playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=3, workers=1)
@@ -216,6 +251,8 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
             build_test_image(playground, Path(busybox))
             playground.deploy("app", STACK)
             playground.orch("exec", "app_db", "sh", "-c", "echo kept > /data/rows")
+            deploy_private_images(playground, stack, busybox)
+            check_pull(playground, "before")
         assert {node.description.engine.version for node in nodes(playground).values()} == {OLD_VERSION}
         before = task_processes([*playground.wait_running("app_web", 4), *playground.wait_running("app_proxied", 1)])
         since, old_helpers = ready_since(playground), helpers(playground)
@@ -233,7 +270,8 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
             assert "no space left" in hosts.upgrade(fail_on=f"node-{WORKER}").stderr
             check_old_worker(playground, hosts)
 
-            before |= task_processes(playground.running("app_db"))
+            for service in ("app_db", "private_before", "private_halfway", "private_converted"):
+                before |= task_processes(playground.running(service))
             result = hosts.upgrade()
             assert f"All nodes run orch {VERSION}." in result.stdout, result
             playground.deploy("app", STACK)
@@ -241,6 +279,7 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
         assert task_processes(playground.running()) == before, playground.log_tail(100)
         assert ready_since(playground) == since
         assert len(helpers(playground) - old_helpers) == 2
+        check_pull(playground, "after")
         assert "upgrade" not in playground.orch("status", ok=False).stdout
         check_healing(playground)
         check_old_containers(playground)
