@@ -6,8 +6,12 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from cluster.playground_driver import ORCH, Playground, wait_for
 from orch_proto import types_pb2 as types
+
+pytestmark = pytest.mark.promise
 
 STACK = r"""
 services:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cluster.playground_driver import Playground
+
+pytestmark = pytest.mark.promise
 
 STACK = """\
 services:

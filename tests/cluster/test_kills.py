@@ -160,7 +160,7 @@ def test_containers_outlive_the_keeper(clean: Playground) -> None:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("kills", [2, pytest.param(5, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kills", [pytest.param(2, marks=pytest.mark.promise), pytest.param(5, marks=pytest.mark.long)])
 def test_acknowledged_writes_survive_a_kill(clean: Playground, kills: int) -> None:
     """Secrets acknowledged just before the manager is killed still exist afterwards."""
     acknowledged = []
@@ -185,6 +185,7 @@ def test_acknowledged_writes_survive_a_kill(clean: Playground, kills: int) -> No
         clean.orch("secret", "rm", name)
 
 
+@pytest.mark.promise
 @pytest.mark.timeout(120)
 def test_traffic_flows_while_the_daemons_are_dead(clean: Playground) -> None:
     """While orchd, the manager and the network process are dead, published ports answer and containers run."""

@@ -29,7 +29,11 @@ def run(request: pytest.FixtureRequest, clean: Playground, docker: DockerCli, tm
 
 
 @pytest.mark.parametrize(
-    "verb", ["deploy", *(pytest.param(verb, marks=pytest.mark.long) for verb in ("create", "update", "rollback"))]
+    "verb",
+    [
+        pytest.param("deploy", marks=pytest.mark.promise),
+        *(pytest.param(verb, marks=pytest.mark.long) for verb in ("create", "update", "rollback")),
+    ],
 )
 def test_the_port_of_a_removed_service_can_be_taken(
     request: pytest.FixtureRequest, clean: Playground, run: Command, verb: str

@@ -83,6 +83,7 @@ async def settle(cluster: SimulatedCluster, seconds: float = 4) -> None:
     cluster._fail_on_dead_loops()
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("site", SITES)
 @pytest.mark.parametrize("ending", ["update", "remove"])
 def test_an_exception_marks_one_service(site: str, ending: str, monkeypatch: pytest.MonkeyPatch) -> None:

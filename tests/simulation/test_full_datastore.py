@@ -18,6 +18,8 @@ from orch_rpc.errors import OrchError, ResourceExhausted, Unavailable
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
+pytestmark = pytest.mark.promise
+
 FULL = DatastoreFull("etcd at https://10.0.0.1:2379 is full", "defragment it")
 AWAY = DatastoreError("etcd at https://10.0.0.1:2379 does not answer", "start it")
 

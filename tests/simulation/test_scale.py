@@ -14,6 +14,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, Config, Node
@@ -22,6 +24,8 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from simulation import virtual_time
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.costs import assert_no_growth, lines_run
+
+pytestmark = pytest.mark.promise
 
 BENCHMARK = Path(__file__).parents[1] / "bench/many_nodes.py"
 #: Long enough for each change to take effect, in virtual seconds.

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from orch_manager.store.changes import decode_entry
 from orch_proto.objects_pb2 import Task
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
+
+pytestmark = pytest.mark.promise
 
 TASKS = 20
 
