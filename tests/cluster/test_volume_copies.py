@@ -58,7 +58,9 @@ def test_only_a_command_that_names_it_deletes_the_newer_data_of_a_returned_node(
     trio.playground("kill", "node-2", "--signal", "TERM")
     try:
         wait_for(lambda: "Down" in trio.orch("node", "ls").stdout, "the node to be down", 60)
-        imported = trio.orch("volume", "import", "--node", "node-3", "--force", "ledger", backup)
+        imported = trio.orch(
+            "volume", "import", "--force", "--replaces", "node-2", "--node", "node-3", "ledger", backup
+        )
         assert "orch volume export --from node-2 ledger" in imported.stderr
     finally:
         trio.recover()

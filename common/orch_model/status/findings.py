@@ -188,8 +188,10 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
     if down := [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]:
         node = snapshot.node_name(down[0])
         advice = (
-            f"Bring {node} back, and the task starts. If the node is lost for good, restore a backup with "
-            f"`orch volume import --force --node NODE {quote(volume)} FILE`. If you have none, "
+            f"Bring {node} back, and the task starts. If the node is lost for good, "
+            "restore a backup to a node without this volume: "
+            f"`orch volume import --force --replaces {quote(node)} --node NODE {quote(volume)} FILE`. "
+            "If you have no backup, "
             f"`orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
         )
     else:
