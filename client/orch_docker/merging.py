@@ -7,16 +7,17 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-#: The fields that identify an item, for lists whose order has no meaning. Docker's clients sort these lists.
-_IDENTITY: Final = {
-    "mounts": ("type", "source", "target"),
-    "networks": ("target",),
-    "ports": ("protocol", "target_port"),
-    "secrets": ("secret_name",),
-    "configs": ("config_name",),
-    "ulimits": ("name",),
-    "generic": ("kind",),
-    "platforms": ("os", "architecture"),
+#: The sets of fields that identify an item, for lists whose order has no meaning. Docker's clients sort these lists.
+_IDENTITIES: Final[dict[str, list[tuple[str, ...]]]] = {
+    "mounts": [("type", "source", "target")],
+    "networks": [("target",)],
+    # A port that lost its address, which the client cannot see, would be published on all of them.
+    "ports": [("protocol", "target_port"), ("protocol", "published_port")],
+    "secrets": [("secret_name",)],
+    "configs": [("config_name",)],
+    "ulimits": [("name",)],
+    "generic": [("kind",)],
+    "platforms": [("os", "architecture")],
 }
 
 
@@ -45,18 +46,18 @@ def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
             target.clear()
             target.update(new)
         elif isinstance(target, MutableSequence):
-            items = _merged_items(target, old, new, _IDENTITY[name]) if name in _IDENTITY else new
+            items = _merged_items(target, old, new, _IDENTITIES[name]) if name in _IDENTITIES else new
             stored.ClearField(name)
             getattr(stored, name).extend(items)
         else:
             setattr(stored, name, new)
 
 
-def _merged_items(stored: Any, seen: Any, sent: Any, identity: tuple[str, ...]) -> list[Any]:
-    """Matches items by equality first, then by identity. Existing items keep their order; new ones are appended."""
+def _merged_items(stored: Any, seen: Any, sent: Any, identities: list[tuple[str, ...]]) -> list[Any]:
+    """Matches items by equality, then by each identity. Existing items keep their order; new ones are appended."""
     merged = {}
     unpaired = list(sent)
-    for names in ((), identity):
+    for names in ((), *identities):
         candidates: dict[object, list[int]] = {}
         for index in reversed(range(len(seen))):
             if index not in merged:

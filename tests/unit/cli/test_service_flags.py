@@ -26,6 +26,15 @@ def test_update_keeps_everything_else() -> None:
     assert not updated.task.container.read_only_root
 
 
+@pytest.mark.parametrize("port", ["81:80", "82:80", "81:8080"])
+def test_a_port_that_changes_one_of_its_numbers_stays_private(port: str) -> None:
+    """The flags cannot name an address, so the user could not keep it otherwise."""
+    stored = built("-p 81:80 web")
+    stored.endpoint.ports[0].host_ip = "127.0.0.1"
+    (changed,) = built(f"web --publish-rm 80 --publish-add {port}", stored).endpoint.ports
+    assert f"{changed.host_ip}:{changed.published_port}:{changed.target_port}" == f"127.0.0.1:{port}"
+
+
 def test_capability_flags_match_any_spelling() -> None:
     """Adding a capability again changes nothing, and dropping one revokes it."""
     stored = built("web")
