@@ -49,7 +49,6 @@ async def transfer(cluster: SimulatedCluster, kind: Any, target: str, *, name: s
     request = VolumeTransfer(kind=kind, name=name, source=source, target=target, force=True)
     async for _ in streams.run(_Transfer(api, streams, request).run(AsyncMock())):
         pass
-    await asyncio.sleep(5)
 
 
 async def call_node2(cluster: SimulatedCluster, **call: Any) -> NodeCall:
@@ -287,5 +286,5 @@ async def test_a_pod_follows_the_volume_of_its_sharer(cluster: SimulatedCluster)
     sharer.task.ClearField("networks")
     await deploy(cluster, service("vpn", 1), sharer)
     await transfer(cluster, MOVE, "node1")
-    await cluster.converge()
+    assert len(cluster.agents[1].running()) == 2
     assert places(cluster) == places(cluster, "vpn") == ["node1"]

@@ -35,6 +35,7 @@ from orch_manager.state.volume_copies import (
     require_deletable,
 )
 from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import slot_of
 from orch_model.services.restart import stop_wait_ms
 from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import VOLUME_NAME
@@ -421,11 +422,11 @@ class _Transfer:
             self._streams.say(f"Starting {planning.names([task for task, _ in awaited])} on {target}")
         clock = self._api.registry.clock
         deadline_s = clock.monotonic_s() + defaults.VOLUME_TRANSFER_IDLE_MS / 1000
-        for _, task_id in awaited:
-            while (task := self._store.get(Task, task_id)) and _is_starting(task):
-                if clock.monotonic_s() > deadline_s:
-                    break
+        for stopped, task_id in awaited:
+            task = _replacement(self._store, stopped, task_id)
+            while task and _is_starting(task) and clock.monotonic_s() <= deadline_s:
                 await asyncio.sleep(_POLL_S)
+                task = _replacement(self._store, stopped, task.id)
             if task and (task_states.has_failed(task) or (task_states.should_run(task) and not _has_run(task))):
                 problem = f"{planning.names([task])} has not started: {task.status.error or task.status.message}"
                 if not task.slot:  # the task of a global service, whose copy was replaced
@@ -433,6 +434,15 @@ class _Transfer:
                     continue
                 what = f"volume {', '.join(sizes)} is now on {target}, but its users are not running"
                 raise FailedPrecondition(what, problem, f"see orch ps {task.service_name}")
+
+
+def _replacement(reader: StoreReader, stopped: Task, task_id: str) -> Task | None:
+    """Returns the task that replaces a stopped one. A pod that follows the data discards it, and creates another."""
+    task = reader.get(Task, task_id)
+    if task and (task_states.should_run(task) or task_states.has_failed(task)):
+        return task
+    in_slot = reader.find(Task, slot=(stopped.service_id, slot_of(stopped)))
+    return next(filter(task_states.should_run, in_slot), None)
 
 
 def _has_run(task: Task) -> bool:
