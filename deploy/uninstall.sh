@@ -94,12 +94,21 @@ remove_processes() {
   for group in "${groups[@]}"; do find "$group" -depth -type d -delete 2>/dev/null || [ ! -d "$group" ] || fail "cannot remove the cgroup $group"; done
 }
 
-# Without orch's rules, forwarding that served only orch would serve every neighbour. Other NAT rules may need it.
+# The signs that orchd looks for too (docs/network.md, "Forwarding"). This script must work without orch's Python.
+is_router() {
+  local family=$1 sysctl=$2
+  [[ $(nft list chains "$family"; nft list chains inet) == *'nat hook postrouting'* ]] ||
+    grep -qsx nat "/proc/net/${family}_tables_names" ||
+    grep -Eqsx "\s*-?net.${sysctl%%/*}.(ip_forward|conf.all.forwarding)\s*=\s*1\s*" \
+      /etc/sysctl.conf /{etc,run,usr/lib}/sysctl.d/*.conf
+}
+
+# Without orch's rules, forwarding that served only orch would serve every neighbour.
 remove_table() {
   local family=$1 sysctl=$2 rules
   rules=$(nft list chain "$family" orch forward 2>/dev/null || true)
   nft delete table "$family" orch 2>/dev/null || true
-  if grep -Eqx '\s*drop' <<<"$rules" && [[ $(nft list chains "$family"; nft list chains inet) != *'nat hook postrouting'* ]]; then
+  if grep -Eqx '\s*drop' <<<"$rules" && ! is_router "$family" "$sysctl"; then
     echo 0 >"/proc/sys/net/$sysctl"
   fi
 }

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -23,6 +25,7 @@ DUAL = replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1")
 WEB, PRIVATE = ("10.0.1.5", "fd00:1::5"), ("198.51.100.2", "2001:db8:1::2")
 ROUTER = ("169.254.64.2", "fd6f:7263:6801::2")
 SYSCTLS = ("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding")
+UNINSTALL = Path(__file__).parents[2] / "deploy/uninstall.sh"
 OTHER_NAT = "add table inet vpn; add chain inet vpn out { type nat hook postrouting priority 100; }"
 
 
@@ -139,6 +142,28 @@ def test_forwarding_that_orch_turned_on_serves_only_tasks(lab: Lab, private: str
     assert lab.netd is not None
     assert lab.netd.wait() == 0
     assert_closed(lab, private)
+
+
+@pytest.mark.parametrize(
+    ("sign", "expected"),
+    [("true", "0 0"), (f"nft '{OTHER_NAT}'", "1 1"), (f"echo '{SYSCTLS[0]} = 1' >etc/sysctl.conf", "1 0")],
+    ids=["none", "nat", "sysctl"],
+)
+@pytest.mark.usefixtures("private")
+def test_uninstalling_ends_forwarding_unless_the_host_routes(
+    lab: Lab, tmp_path: Path, sign: str, expected: str
+) -> None:
+    """The script's functions run on the real rules, with the sysctl files of a temporary directory."""
+    start(lab).close()
+    lab.kill()
+    functions = re.findall(r"(?ms)^(?:is_router|remove_table)\(\).*?^}", UNINSTALL.read_text())
+    script = [
+        *(re.sub(r" /(\{?etc)", r" \1", function) for function in functions),
+        f"cd {tmp_path}; mkdir etc; {sign}",
+        "remove_table ip ipv4/ip_forward; remove_table ip6 ipv6/conf/all/forwarding",
+    ]
+    tool(lab.node_path, "bash", "-euc", "\n".join(script))
+    assert tool(lab.node_path, "sysctl", "-n", *SYSCTLS).split() == expected.split()
 
 
 def test_a_router_stays_one(lab: Lab, private: str) -> None:
