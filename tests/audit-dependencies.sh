@@ -3,7 +3,7 @@
 #
 #   tests/audit-dependencies.sh [pip-audit options, such as --ignore-vuln ID]
 #
-# Fails only when it finds one. Without the tool or its database it prints the reason and succeeds.
+# Exits with 1 if it finds one. Without the tool or its database it prints the reason, and exits with 77 (skipped).
 # PIP_AUDIT names an installed pip-audit. By default it is installed into a temporary environment.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -14,7 +14,7 @@ trap 'rm -rf "$work"' EXIT
 
 skip() {
   printf 'dependency audit skipped: %s (%s)\n' "$1" "$(tail -n 1 "$work/log" | cut -c 1-200)"
-  exit 0
+  exit 77
 }
 limited() {
   timeout --verbose --kill-after 2 "$@" </dev/null >"$work/log" 2>&1

@@ -30,7 +30,7 @@ trap clean_up EXIT
 
 use_venv() { export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"; }
 
-# group NAME COMMAND...: runs a command, and records its status and duration.
+# group NAME COMMAND...: runs a command, and records its status and duration. The status 77 means skipped.
 group() {
   local status=0 started=$SECONDS
   "${@:2}" || status=$?

@@ -12,7 +12,6 @@ usual_parts=(unit simulation fuzz node gateway web journeys cluster routes volum
 all_parts=("${usual_parts[@]}" soak guest)
 
 on_two_cores=(--numprocesses 2 --dist worksteal)
-tiers_of_ci=(--tier default --tier promise)
 routes=(tests/cluster/test_route*.py)
 volumes=(tests/cluster/test_volume*.py)
 load=(tests/cluster/test_{load,network_soak}.py)
@@ -24,7 +23,6 @@ engine_dependent=(
 )
 
 run_part() {
-  local other
   case $1 in
     unit) test_group unit "${unprivileged[@]}" -m "(long and not promise) or hypothesis" "${on_two_cores[@]}" ;;
     simulation | fuzz) test_group "$1" "tests/$1" --tier long "${on_two_cores[@]}" ;;
@@ -41,13 +39,8 @@ run_part() {
     load) alone load "${load[@]}" --tier long ;;
     etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" ;;
     versions)
-      # Tests start the first etcd and HAProxy on PATH. These are Debian 13's.
-      other=$(tests/install-etcd.sh)
-      [ -z "$other" ] || PATH=$other:$PATH root_group "newer etcd" tests/unit/{consensus,etcd} \
-        tests/cluster/test_playground_etcd.py "${tiers_of_ci[@]}"
-      other=$(tests/install-haproxy.sh)
-      [ -z "$other" ] || PATH=$other:$PATH root_group "newer HAProxy" "${routes[@]}" \
-        tests/unit/agent/test_{haproxy,haproxy_process,route_traffic}.py "${tiers_of_ci[@]}" ;;
+      with_newer etcd tests/unit/{consensus,etcd} tests/cluster/test_playground_etcd.py
+      with_newer haproxy "${routes[@]}" tests/unit/agent/test_{haproxy,haproxy_process,route_traffic}.py ;;
     faults)
       alone faults tests/faults --tier long
       ORCH_TEST_DATASTORE=etcd alone "faults on etcd" tests/faults --tier promise ;;
@@ -58,6 +51,17 @@ run_part() {
       [ "$(uname -m)" != x86_64 ] || group "guest kernel" tests/guest/build-kernel.sh
       test_group guest tests/guest --tier long --numprocesses 1 ;;
   esac
+}
+
+# with_newer PROGRAM TEST...: runs CI's tests with Debian 13's version of a program. Tests start the first one on PATH.
+with_newer() {
+  local directory
+  directory=$("tests/install-$1.sh")
+  if [ -n "$directory" ]; then
+    PATH=$directory:$PATH root_group "newer $1" "${@:2}" --tier default --tier promise
+  else
+    group "newer $1" sh -c 'exit 77'
+  fi
 }
 
 # For tests that need all cores.

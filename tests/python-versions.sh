@@ -44,6 +44,7 @@ for version in "$@"; do
   if [ "$(version_of "$python")" != "$version" ]; then
     if ! command -v micromamba >/dev/null; then
       say "SKIPPED Python $version: put python$version or micromamba on PATH to test it"
+      [ "$status" != 0 ] || status=77
       continue
     fi
     say "installing Python $version in $cache"

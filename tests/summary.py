@@ -12,6 +12,8 @@ from pathlib import Path
 
 #: pytest's status if it selected no test, for example because ``-k`` matches only another group.
 _NO_TESTS = 5
+#: The status of a script that lacks a program or a service, as in Automake.
+_SKIPPED = 77
 
 
 @dataclass
@@ -52,14 +54,16 @@ def main(directory: Path, total_s: int) -> int:
     for line in (directory / "groups").read_text().splitlines():
         name, status, seconds = line.split("\t")
         report = directory / f"{name}.xml"
-        outcome, counts, good_statuses = Outcome(), "", {0}
+        outcome, counts, skip_status = Outcome(), "", _SKIPPED
         if report.exists():
             outcome = read_report(report)
-            counts, good_statuses = str(outcome), {0, _NO_TESTS}
-        if int(status) not in good_statuses and not outcome.failures:
+            counts, skip_status = str(outcome), _NO_TESTS
+        if int(status) not in (0, skip_status) and not outcome.failures:
             outcome.failures.append(f"{name} (exit status {status})")
         verdict = "FAILED" if outcome.failures else "ok"
-        print(f"  {name:<24} {verdict:<6} {_duration(int(seconds)):>12}  {counts}".rstrip())
+        if int(status) == skip_status:
+            verdict = "skipped"
+        print(f"  {name:<24} {verdict:<7} {_duration(int(seconds)):>12}  {counts}".rstrip())
         total.passed += outcome.passed
         total.skipped += outcome.skipped
         total.failures += outcome.failures

@@ -24,9 +24,9 @@ exit 1
     [
         (VULNERABLE, CLEAN, 0, "audit ok"),
         (VULNERABLE, VULNERABLE, 1, "a 1 V-1 fixed in: 2"),
-        (VULNERABLE, "", 0, "did not complete"),
-        (CLEAN, CLEAN, 0, "no vulnerability data"),
-        ("", "", 0, "unreachable"),
+        (VULNERABLE, "", 77, "did not complete"),
+        (CLEAN, CLEAN, 77, "no vulnerability data"),
+        ("", "", 77, "unreachable"),
     ],
 )
 def test_outcomes(canary: str, lock: str, status: int, message: str, tmp_path: Path) -> None:

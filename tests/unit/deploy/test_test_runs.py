@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from summary import main as summarise
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
@@ -82,3 +84,12 @@ def test_the_last_line_counts_every_group(tmp_path: Path) -> None:
         1,
         ["FAILED lint (exit status 1)", "FAILED test_it::test_skipped", "FAILED: 2 passed, 2 failed, 1 skipped"],
     )
+
+
+def test_a_group_that_ran_nothing_is_not_called_ok(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A script says so with the status 77, and pytest with 5."""
+    (tmp_path / "groups").write_text("audit\t77\t0\nunit\t5\t0\nlint\t5\t0\n")
+    (tmp_path / "unit.xml").write_text("<testsuites/>")
+    summarise(tmp_path, 0)
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if line.startswith(" ")]
+    assert [row[1] for row in rows] == ["skipped", "skipped", "FAILED"]
