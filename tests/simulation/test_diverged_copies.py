@@ -62,6 +62,12 @@ def state(cluster: SimulatedCluster, node: str = "node2", volume: str = "data") 
     return copies(cluster, volume)[node][0]
 
 
+def global_user() -> ServiceSpec:
+    spec = database("agent")
+    getattr(spec.mode, "global").SetInParent()
+    return spec
+
+
 async def diverge(cluster: SimulatedCluster) -> None:
     """Imports a backup on node1 while node2 is away."""
     cluster.agents[2].volumes.volumes.add(name="data")
@@ -125,6 +131,40 @@ async def test_a_copy_that_was_left_behind_is_kept(cluster: SimulatedCluster) ->
     await set_node2(cluster, "ACTIVE")
     await assert_kept(cluster)
     assert (state(cluster), disk.is_kept) == (LEFT_BEHIND, True)
+
+
+@simulated
+async def test_no_task_takes_over_a_copy_that_was_left_behind(cluster: SimulatedCluster) -> None:
+    """A backup agent on every node would otherwise end the warning and the protection. The user can release it."""
+    await set_node2(cluster, "DRAIN", force=True)
+    await set_node2(cluster, "ACTIVE")
+    anywhere = database("cache", 3)
+    anywhere.task.placement.ignore_volume_location = True
+    await cluster.apply(stack(database(), global_user(), anywhere))
+    await asyncio.sleep(10)
+    assert (state(cluster), cluster.agents[2].running()) == (LEFT_BEHIND, [])
+    (waiting,) = (task for task in tasks(cluster, "agent") if task.node_id == "node2")
+    assert "orch volume create --node node2 data" in str(waiting.status)
+    await call_node2(cluster, volume_create={"name": "data", "holds_data": True})
+    await cluster.converge()
+    assert len(cluster.agents[2].running()) == 1
+
+
+@simulated
+async def test_a_global_task_goes_on_with_the_copy_of_a_host_that_joins_again(cluster: SimulatedCluster) -> None:
+    """The copies of the service's other tasks have not taken its place."""
+    spec = global_user()
+    spec.task.container.mounts[0].source = "own"
+    spec.task.placement.constraints.append("node.id!=node1")
+    await cluster.apply(stack(spec))
+    await asyncio.sleep(10)
+    assert sorted(copies(cluster, "own")) == ["node0", "node2"]
+    disk = cluster.agents[1].volumes.volumes.add(name="own", is_kept=True)
+    await restart_leader(cluster)
+    assert (state(cluster, "node1", "own"), disk.is_kept) == (CURRENT, False)
+    spec.task.ClearField("placement")
+    await deploy(cluster, spec)
+    assert len(cluster.agents[1].running()) == 1
 
 
 @pytest.mark.parametrize(("note", "expected"), [(1, DIVERGED), (0, LEFT_BEHIND)])
@@ -234,7 +274,7 @@ async def test_a_restored_manager_reports_both_copies(cluster: SimulatedCluster)
 
 @pytest.mark.parametrize("is_imported", [True, False])
 def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_imported: bool) -> None:
-    """Without an import, a global task goes on with it. A volume that no other node has is simply used."""
+    """Without an import, it is left behind. A volume that no other node has is simply used."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         if is_imported:
@@ -242,13 +282,10 @@ def test_the_copy_of_a_host_that_joins_again_has_diverged_from_an_import(*, is_i
         cluster.agents[1].volumes.volumes.add(name="data", is_kept=True)
         sole = cluster.agents[1].volumes.volumes.add(name="sole", is_kept=True)
         await restart_leader(cluster)
-        everywhere = database("agent")
-        getattr(everywhere.mode, "global").SetInParent()
-        await cluster.apply(stack(database(), everywhere))
+        await cluster.apply(stack(database(), global_user()))
         await asyncio.sleep(10)
-        assert state(cluster, "node1") == (DIVERGED if is_imported else CURRENT)
-        (task,) = (task for task in tasks(cluster, "agent") if task.node_id == "node1")
-        assert ("data" in task.expected_volumes) != is_imported
+        assert state(cluster, "node1") == (DIVERGED if is_imported else LEFT_BEHIND)
+        assert not cluster.agents[1].running()
         assert (state(cluster, "node1", "sole"), sole.is_kept) == (CURRENT, False)
 
     simulated(scenario)()

@@ -16,7 +16,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.state import volume_copies
-from orch_manager.state.volume_copies import CURRENT, REPLACED, UNUSED, known_state
+from orch_manager.state.volume_copies import CURRENT, OUT_OF_USE, REPLACED, UNUSED, known_state
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
@@ -74,7 +74,7 @@ class VolumeInventory:
                 with self._store.watch(VolumeCopy) as watch:
                     async for event in watch:
                         for copy in () if isinstance(event, Resync) else (event.old, event.new):
-                            if isinstance(copy, VolumeCopy) and known_state(copy) not in (CURRENT, UNUSED):
+                            if isinstance(copy, VolumeCopy) and known_state(copy) in OUT_OF_USE:
                                 start(copy.node_id)
             finally:
                 self._registry.on_attach = lambda _node_id: None

@@ -33,8 +33,9 @@ UNUSED: Final = VolumeCopyState.VOLUME_COPY_STATE_UNUSED
 SUPERSEDED: Final = VolumeCopyState.VOLUME_COPY_STATE_SUPERSEDED
 LEFT_BEHIND: Final = VolumeCopyState.VOLUME_COPY_STATE_LEFT_BEHIND
 DIVERGED: Final = VolumeCopyState.VOLUME_COPY_STATE_DIVERGED
-#: No task mounts a copy in these states.
 REPLACED: Final = (SUPERSEDED, DIVERGED)
+#: No task mounts a copy in these states.
+OUT_OF_USE: Final = (*REPLACED, LEFT_BEHIND)
 #: A name with one of these placeholders asks for a separate volume per task or per node.
 _PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))")
 
@@ -106,7 +107,7 @@ def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> Volum
         return DIVERGED  # it was replaced, and nothing shows that its data went along
     is_mounted = bool(found.used_by) and not found.is_kept
     has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not is_mounted
-    return LEFT_BEHIND if has_unknown_data and has_current_copy(reader, found.name) else copy.state
+    return LEFT_BEHIND if has_unknown_data and _successors(reader, found.name) else copy.state
 
 
 def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
@@ -114,9 +115,10 @@ def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
     return SUPERSEDED if schema_of(cluster) == 1 else DIVERGED
 
 
-def has_current_copy(reader: StoreReader, volume: str) -> bool:
-    """Returns whether any node holds a volume's data."""
-    return any(copy.state == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
+def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
+    """Returns the copies that may have taken the place of one without a record. Those of global tasks stand alone."""
+    current = (copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state == CURRENT)
+    return [copy for copy in current if {slot for entry in copy.replicas for slot in entry.slots} != {0}]
 
 
 def has_usable_copy(reader: StoreReader, volume: str) -> bool:
@@ -162,15 +164,13 @@ def replica_names(replicas: Iterable[VolumeReplicas]) -> list[str]:
 def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
     """Returns the volumes of an assigned task whose data is on its node, with the generation of each copy."""
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
-    return {copy.volume: copy.generation for copy in copies if copy and copy.state in (CURRENT, LEFT_BEHIND)}
+    return {copy.volume: copy.generation for copy in copies if copy and copy.state == CURRENT}
 
 
 def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
     """Returns whether a copy that a task mounts on its node is held, replaced or left behind."""
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
-    return any(
-        copy is not None and (copy.state in (*REPLACED, LEFT_BEHIND) or copy.HasField("hold")) for copy in copies
-    )
+    return any(copy is not None and (copy.state in OUT_OF_USE or copy.HasField("hold")) for copy in copies)
 
 
 def is_at_limit(reader: StoreReader, prefix: str) -> bool:
@@ -208,7 +208,7 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
             key = _copy_id(volume, task.node_id)
             copy = edits[key] = edits.get(key) or _editable(transaction, volume, task.node_id)
             # A node that was unreachable can report a start long after the task was replaced.
-            if copy.state in REPLACED or (copy.state == LEFT_BEHIND and not task_states.should_run(task)):
+            if copy.state in OUT_OF_USE:
                 continue
             if copy.state == UNUSED:
                 copy.is_shared = not is_replica(task)
@@ -262,19 +262,15 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
     held = (other for other in copies_of(transaction, found.name) if other.HasField("hold"))
     if copy.state != UNUSED or any(node_id in (other.node_id, other.hold.target_node_id) for other in held):
         return
+    successors = _successors(transaction, found.name)
     if found.superseded_below:
         copy.state, copy.generation = diverged_state(cluster_of(transaction)), found.superseded_below - 1
-    elif found.is_kept and any(map(_is_successor, copies_of(transaction, found.name))):
-        copy.state = diverged_state(cluster_of(transaction))  # its host was removed before it could learn that
+    elif found.is_kept and any(other.generation for other in successors):
+        # An import or a move has replaced it, and its host was removed before it could learn that.
+        copy.state = diverged_state(cluster_of(transaction))
     elif not found.is_empty:
-        copy.state, copy.is_shared = LEFT_BEHIND if has_current_copy(transaction, found.name) else CURRENT, True
+        copy.state, copy.is_shared = LEFT_BEHIND if successors else CURRENT, True
     _save(transaction, copy)
-
-
-def _is_successor(copy: VolumeCopy) -> bool:
-    """Returns whether an import or a move has put a copy in another's place. Those of global tasks stand alone."""
-    slots = {slot for entry in copy.replicas for slot in entry.slots}
-    return copy.state == CURRENT and copy.generation > 0 and slots != {0}
 
 
 def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) -> None:

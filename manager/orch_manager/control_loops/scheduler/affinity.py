@@ -150,7 +150,7 @@ class Affinities:
             elif copy.state == DIVERGED:
                 save = f"save it: {export_command(copy.volume, node)}"
                 found[copy.node_id] = f"diverged copy of volume {copy.volume} ({save}; {remove})"
-            elif copy.state == LEFT_BEHIND and self._follows_data:
+            elif copy.state == LEFT_BEHIND:
                 use = f"use it: orch volume create --node {node} {copy.volume}"
                 found[copy.node_id] = f"left-behind copy of volume {copy.volume} ({use}; {remove})"
         return found | self.held
