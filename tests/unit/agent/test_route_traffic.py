@@ -38,6 +38,15 @@ async def reported(traffic: TrafficCounter) -> set[tuple[int, int, int, int]]:
     return {(each.spec_version, each.requests, each.errors, each.in_flight) for each in report.counts}
 
 
+async def requests_finish(traffic: TrafficCounter) -> None:
+    """Waits until no request is in flight. A client can have its response before HAProxy has counted it."""
+    async with asyncio.timeout(20):
+        while True:
+            if not any(name.startswith("requests_in_flight") for name in await scrape(traffic)):
+                return
+            await asyncio.sleep(0.01)
+
+
 @with_rig(backends=2)
 async def test_counters_equal_the_clients_count(rig: Rig) -> None:
     """They outlast their servers. A version's series end with it, and a new route inherits nothing."""
@@ -53,6 +62,7 @@ async def test_counters_equal_the_clients_count(rig: Rig) -> None:
     lasting = {f"requests_total {labels} 2xx": 6, f"requests_total {labels} 3xx": 1}
     versions = [{f"version_requests_total {labels} {version}": version} for version in (1, 2, 3)]
     await until(lambda: len(rig.targets["web"]) == 1)
+    await requests_finish(traffic)
     assert await scrape(traffic) == lasting | versions[0] | versions[1] | versions[2]
     assert await reported(traffic) == {(0, 7, 0, 0), (1, 1, 0, 0), (2, 2, 0, 0), (3, 3, 0, 0)}
     assert await reported(traffic) == set()
@@ -63,6 +73,7 @@ async def test_counters_equal_the_clients_count(rig: Rig) -> None:
     await until(lambda: not rig.targets["web"])
     await rig.assign("next", route("next.test/api"), tasks=["t4"], name="next")
     await rig.ask("next.test/api/x")
+    await requests_finish(traffic)
     assert await scrape(traffic) == {
         "requests_total next next.test /api 2xx": 1,
         "version_requests_total next next.test /api 1": 1,
@@ -84,9 +95,11 @@ async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
     canary = rig._servers["new"] = await asyncio.start_server(fail, "127.0.0.1")
     await rig.assign("web", SHOP, tasks=[RouteEndpoint("old", 1), RouteEndpoint("new", 2)])
     assert Counter([(await rig.ask("shop.test/")).status for _ in range(6)]) == {200: 3, 500: 1, 502: 2}
+    await requests_finish(traffic)
     assert await reported(traffic) == {(0, 6, 3, 0), (1, 3, 0, 0), (2, 3, 3, 0)}
     canary.close()
     assert {(await rig.ask("shop.test/")).status for _ in range(4)} == {200}
+    await requests_finish(traffic)
     assert await reported(traffic) == {(0, 4, 0, 0), (1, 4, 0, 0)}
 
 
