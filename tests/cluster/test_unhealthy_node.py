@@ -50,7 +50,19 @@ def test_full_disk(clean: Playground) -> None:
 @pytest.mark.parametrize("part", ["network", "supervisor"])
 def test_crash_loop(clean: Playground, part: str) -> None:
     """Tasks wait while a helper process keeps crashing, and start when it stays up."""
-    wait_for(lambda: clean.kill(part) and _reports(clean, "keeps crashing"), "the node is unhealthy", LIMIT_S)
+
+    def is_connected() -> bool:
+        owner = f"pid={clean.process(part).pid},"
+        connections = clean.run_on(1, "ss", "--no-header", "--processes", "--query=unix_seqpacket").stdout
+        return any(owner in line and ".sock" in line for line in connections.splitlines())
+
+    def crash() -> bool:
+        # The agent counts lost connections. A process that always dies before it listens "does not respond".
+        wait_for(is_connected, f"a connection to the {part} process")
+        clean.kill(part)
+        return _reports(clean, "keeps crashing")
+
+    wait_for(crash, "the node is unhealthy", LIMIT_S)
     _assert_task_waits(clean, "keeps crashing")
     _assert_recovery(clean)
 
