@@ -167,6 +167,24 @@ async def test_a_global_task_goes_on_with_the_copy_of_a_host_that_joins_again(cl
     assert len(cluster.agents[1].running()) == 1
 
 
+@pytest.mark.parametrize("is_global", [True, False])
+def test_two_hosts_join_again_before_a_task_starts(*, is_global: bool) -> None:
+    """Each task of a global service has its own data. For any other service, the user has to choose a copy."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        spec = global_user() if is_global else database("agent")
+        spec.task.container.mounts[0].source = "own"
+        spec.task.placement.constraints.append("node.labels.ready==yes")
+        await cluster.apply(stack(spec))
+        for agent in cluster.agents[:2]:
+            agent.volumes.volumes.add(name="own", is_kept=True)
+        await restart_leader(cluster)
+        states = {state(cluster, node, "own") for node in ("node0", "node1")}
+        assert states == ({CURRENT} if is_global else {CURRENT, LEFT_BEHIND})
+
+    simulated(scenario)()
+
+
 @pytest.mark.parametrize(("note", "expected"), [(1, DIVERGED), (0, LEFT_BEHIND)])
 def test_a_copy_without_a_record_is_kept(note: int, expected: int) -> None:
     """That holds before the leader has recorded it, and whether or not the node knows that it was replaced."""
@@ -315,13 +333,20 @@ def test_the_volumes_of_a_pod_move_together(name: str, replicas: int) -> None:
     simulated(scenario)()
 
 
-@simulated
-async def test_a_pod_follows_the_volume_of_its_sharer(cluster: SimulatedCluster) -> None:
-    """The move does not stop the partner, which has no volume."""
-    sharer = database()
-    sharer.task.container.namespaces.network = "service:shop_vpn"
-    sharer.task.ClearField("networks")
-    await deploy(cluster, service("vpn", 1), sharer)
-    await transfer(cluster, MOVE, "node1")
-    assert len(cluster.agents[1].running()) == 2
-    assert places(cluster) == places(cluster, "vpn") == ["node1"]
+@pytest.mark.parametrize("partner", ["vpn", "proxy"])
+def test_a_pod_follows_the_volume_of_its_sharer(partner: str) -> None:
+    """The move does not stop the other members, which have no volume. It returns when the volume's user runs again."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        sharers = [service("proxy", 1), database()]
+        for sharer, name in zip(sharers, ("vpn", partner), strict=True):
+            sharer.task.container.namespaces.network = f"service:shop_{name}"
+            sharer.task.ClearField("networks")
+        await deploy(cluster, service("vpn", 1), *sharers)
+        await transfer(cluster, MOVE, "node1")
+        assert {task.id for task in tasks(cluster)}.intersection(cluster.agents[1].running())
+        await cluster.converge()
+        assert len(cluster.agents[1].running()) == 3
+        assert places(cluster) == places(cluster, "vpn") == ["node1"]
+
+    simulated(scenario)()

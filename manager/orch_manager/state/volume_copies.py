@@ -17,7 +17,7 @@ from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.compatibility import schema_of
-from orch_model.services.modes import is_standalone
+from orch_model.services.modes import is_global, is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import stores_data_on_node
@@ -118,7 +118,15 @@ def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
     """Returns the copies that may have taken the place of one without a record. Those of global tasks stand alone."""
     current = (copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state == CURRENT)
-    return [copy for copy in current if {slot for entry in copy.replicas for slot in entry.slots} != {0}]
+    return [copy for copy in current if not _is_for_global_tasks(reader, copy)]
+
+
+def _is_for_global_tasks(reader: StoreReader, copy: VolumeCopy) -> bool:
+    """Goes by the copy's replicas. A copy that was just found has none, so the volume's services decide."""
+    if copy.replicas or copy.generation:
+        return {slot for entry in copy.replicas for slot in entry.slots} == {0}
+    users = [service for service in reader.all(Service) if copy.volume in volume_sources(service.spec.task)]
+    return bool(users) and all(map(is_global, users))
 
 
 def has_usable_copy(reader: StoreReader, volume: str) -> bool:
