@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
@@ -66,7 +67,19 @@ def read_service_spec(
         spec.mode.CopyFrom(sent.mode)
     _update_pin(spec.task, seen.task, sent.task)
     _mark_image_platforms(spec, stored)
-    return spec, [*warnings, *_apply_labels(body, spec, stored)]
+    return spec, [*warnings, *_lost_addresses(spec, stored), *_apply_labels(body, spec, stored)]
+
+
+def _lost_addresses(spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
+    """Warns of new ports on all addresses if a port with an address is gone. Docker's format cannot show that."""
+    before, after = stored.endpoint.ports, spec.endpoint.ports
+    lost = Counter(port.host_ip for port in before if port.host_ip) - Counter(port.host_ip for port in after)
+    for port in after:
+        if lost and not port.host_ip and port not in before:
+            yield (
+                f"the new port for {port.target_port} is published on all addresses, but the removed one was only on "
+                f"{', '.join(lost)}: to limit it, set its address in the stack file and run `orch deploy`"
+            )
 
 
 def _is_sharer_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: Mapping[str, str]) -> bool:

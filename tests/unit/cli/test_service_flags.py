@@ -35,6 +35,17 @@ def test_a_port_that_changes_one_of_its_numbers_stays_private(port: str) -> None
     assert f"{changed.host_ip}:{changed.published_port}:{changed.target_port}" == f"127.0.0.1:{port}"
 
 
+@pytest.mark.parametrize(("old", "new"), [("81:80", "82:8080"), ("80", "82:8080"), ("81:80", "81:80/udp")])
+def test_a_public_port_in_place_of_a_private_one_is_reported(old: str, new: str) -> None:
+    """The two have nothing in common, so the new one does not get the address."""
+    stored = built(f"-p {old} web")
+    stored.endpoint.ports[0].host_ip = "127.0.0.1"
+    _, arguments = parse("service", "update", f"web --publish-rm 80 --publish-add {new}".split(), "")
+    spec, (warning,) = build_spec(arguments, stored)
+    assert [port.host_ip for port in spec.endpoint.ports] == [""]
+    assert "on all addresses" in warning
+
+
 def test_capability_flags_match_any_spelling() -> None:
     """Adding a capability again changes nothing, and dropping one revokes it."""
     stored = built("web")
