@@ -167,6 +167,26 @@ async def test_a_global_task_goes_on_with_the_copy_of_a_host_that_joins_again(cl
     assert len(cluster.agents[1].running()) == 1
 
 
+@pytest.mark.parametrize("is_imported", [True, False])
+def test_a_host_joins_again_while_only_a_global_user_runs(*, is_imported: bool) -> None:
+    """The service that is scaled to 0 would later start on any of the copies, without a warning."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        agent, idle = global_user(), database("idle", 0)
+        agent.task.placement.constraints.append("node.id==node0")
+        for spec in (agent, idle):
+            spec.task.container.mounts[0].source = "own"
+        await cluster.apply(stack(agent, idle))
+        await asyncio.sleep(10)
+        if is_imported:
+            await transfer(cluster, IMPORT, "node0", name="own")
+        cluster.agents[1].volumes.volumes.add(name="own", is_kept=True)
+        await restart_leader(cluster)
+        assert state(cluster, "node1", "own") == (DIVERGED if is_imported else LEFT_BEHIND)
+
+    simulated(scenario)()
+
+
 @pytest.mark.parametrize("is_global", [True, False])
 def test_two_hosts_join_again_before_a_task_starts(*, is_global: bool) -> None:
     """Each task of a global service has its own data. For any other service, the user has to choose a copy."""

@@ -116,17 +116,20 @@ def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
 
 
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the copies that may have taken the place of one without a record. Those of global tasks stand alone."""
-    current = (copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state == CURRENT)
-    return [copy for copy in current if not _is_for_global_tasks(reader, copy)]
+    """Returns the copies that may have taken the place of one without a record.
 
-
-def _is_for_global_tasks(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Goes by the copy's replicas. A copy that was just found has none, so the volume's services decide."""
-    if copy.replicas or copy.generation:
-        return {slot for entry in copy.replicas for slot in entry.slots} == {0}
-    users = [service for service in reader.all(Service) if copy.volume in volume_sources(service.spec.task)]
-    return bool(users) and all(map(is_global, users))
+    Each global task has its own data, so its copy counts only if another kind of service mounts the volume too.
+    """
+    current = [copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state == CURRENT]
+    if not current:
+        return []
+    services = (service for service in reader.all(Service) if not is_standalone(service))
+    users = [service for service in services if volume in volume_sources(service.spec.task)]
+    if not all(map(is_global, users)):
+        return current
+    if users:  # a copy that was just found has no replicas until its global task starts
+        current = [copy for copy in current if copy.replicas or copy.generation]
+    return [copy for copy in current if {slot for entry in copy.replicas for slot in entry.slots} != {0}]
 
 
 def has_usable_copy(reader: StoreReader, volume: str) -> bool:
