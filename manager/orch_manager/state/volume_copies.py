@@ -116,20 +116,20 @@ def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
 
 
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the copies that may have taken the place of one without a record.
-
-    Each global task has its own data, so its copy counts only if another kind of service mounts the volume too.
-    """
+    """Returns the copies that may have taken the place of one without a record."""
     current = [copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state == CURRENT]
-    if not current:
-        return []
+    if current and _has_only_global_users(reader, volume):
+        # Each node has its own data, which only an import or a move replaces.
+        return [copy for copy in current if copy.generation]
+    return current
+
+
+def _has_only_global_users(reader: StoreReader, volume: str) -> bool:
+    """Considers the services, whose tasks may not have started, and the replicas, whose services may be gone."""
     services = (service for service in reader.all(Service) if not is_standalone(service))
     users = [service for service in services if volume in volume_sources(service.spec.task)]
-    if not all(map(is_global, users)):
-        return current
-    if users:  # a copy that was just found has no replicas until its global task starts
-        current = [copy for copy in current if copy.replicas or copy.generation]
-    return [copy for copy in current if {slot for entry in copy.replicas for slot in entry.slots} != {0}]
+    slots = {slot for copy in copies_of(reader, volume) for entry in copy.replicas for slot in entry.slots}
+    return bool(users or slots) and all(map(is_global, users)) and slots <= {0}
 
 
 def has_usable_copy(reader: StoreReader, volume: str) -> bool:
