@@ -204,6 +204,15 @@ def test_the_remaining_rules() -> None:
     assert only(replace(healthy(), tasks={})).severity is Severity.CRITICAL
 
 
+def test_a_task_that_a_copy_keeps_off_its_node_gets_advice_on_the_copy() -> None:
+    """Changing the service would not help."""
+    snapshot = healthy()
+    task = snapshot.tasks["t1"]
+    task.status.state, task.status.unschedulable = types.TASK_STATE_PENDING, True
+    task.refusals.add(filter="volume", reason="left-behind copy of volume data")
+    assert only(snapshot).key == "service/web/volume"
+
+
 @pytest.mark.parametrize("is_listed", [False, True])
 def test_a_container_is_a_problem_only_while_it_should_run(*, is_listed: bool) -> None:
     """Its service is usually not in the snapshot."""
