@@ -17,6 +17,7 @@ from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text,
 from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
+from orch_model.network.published_ports import is_wildcard
 from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
 from orch_model.services.pods import partner_of
 from orch_model.services.port_checks import has_port_check, set_port_check
@@ -73,7 +74,8 @@ def read_service_spec(
 def _lost_addresses(spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
     """Warns of new ports on all addresses if a port with an address is gone. Docker's format cannot show that."""
     before, after = stored.endpoint.ports, spec.endpoint.ports
-    lost = Counter(port.host_ip for port in before if port.host_ip) - Counter(port.host_ip for port in after)
+    limited = Counter(port.host_ip for port in before if not is_wildcard(port.host_ip))
+    lost = limited - Counter(port.host_ip for port in after)
     for port in after:
         if lost and not port.host_ip and port not in before:
             yield (

@@ -30,6 +30,11 @@ def is_interface_name(host_ip: str) -> bool:
     return _INTERFACE.fullmatch(host_ip) is not None
 
 
+def is_wildcard(host_ip: str) -> bool:
+    """Returns whether `host_ip` stands for all addresses, or for all of one family."""
+    return host_ip in ("", _ANY_IPV4, _ANY_IPV6)
+
+
 def _family(host_ip: str) -> str:
     """Returns the wildcard address of an address's family, `_NAMED` for an interface, and "" for all addresses."""
     if not host_ip:

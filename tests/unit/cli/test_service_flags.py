@@ -44,6 +44,8 @@ def test_a_public_port_in_place_of_a_private_one_is_reported(old: str, new: str)
     spec, (warning,) = build_spec(arguments, stored)
     assert [port.host_ip for port in spec.endpoint.ports] == [""]
     assert "on all addresses" in warning
+    stored.endpoint.ports[0].host_ip = "::"
+    assert build_spec(arguments, stored)[1] == []
 
 
 def test_capability_flags_match_any_spelling() -> None:
