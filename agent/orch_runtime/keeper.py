@@ -394,15 +394,34 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedP
     return root, supervisor, extra
 
 
+def take_lock(fd: int) -> bool:
+    """Takes the keeper's lock exclusively. Returns False if another keeper has it.
+
+    A shared lock is only a probe of `daemon.is_keeper_running`, so this waits for its end.
+    """
+    while not _try_lock(fd, fcntl.LOCK_EX):
+        if not _try_lock(fd, fcntl.LOCK_SH):
+            return False
+        fcntl.flock(fd, fcntl.LOCK_UN)
+        time.sleep(0.001)
+    return True
+
+
+def _try_lock(fd: int, mode: int) -> bool:
+    try:
+        fcntl.flock(fd, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
 def main(arguments: list[str]) -> int:
     """Runs the keeper: --root ROOT --cgroup-parent PARENT [--pool N] [--managed[-on-demand] NAME=JSON_ARGV ...]."""
     sys.stderr = BestEffortStderr()
     root, supervisor, extra = parse_arguments(arguments)
     os.makedirs(root, 0o700, exist_ok=True)
     lock = os.open(f"{root}/keeper.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    if not take_lock(lock):
         log(INFO, "keeper.already_running", root=root)
         return 0
     os.ftruncate(lock, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import random
 import shutil
@@ -219,6 +220,16 @@ def test_exit_while_the_keeper_is_down(own_node: RuntimeNode) -> None:
 
 def _kernel_reports_exits() -> bool:
     return tuple(int(part) for part in os.uname().release.split(".")[:2]) >= (6, 15)
+
+
+def test_a_keeper_starts_while_its_lock_is_probed(own_node: RuntimeNode) -> None:
+    """The process that starts a keeper polls its lock, and may be preempted while it holds it."""
+    own_node.kill_keeper()
+    with (own_node.root / "keeper.lock").open() as probe:
+        fcntl.flock(probe, fcntl.LOCK_SH)
+        threading.Timer(1, probe.close).start()
+        own_node.start()
+    assert own_node.pids()["keeper"] == int((own_node.root / "keeper.lock").read_text())
 
 
 def test_second_keeper_exits(own_node: RuntimeNode) -> None:
