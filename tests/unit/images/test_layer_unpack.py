@@ -170,11 +170,11 @@ def test_labels_of_other_hosts_are_dropped(tmp_path: Path) -> None:
 
 def test_no_descriptor_stays_open(tmp_path: Path) -> None:
     """Unpacking many directories, or failing, leaves no descriptor behind."""
-    before = len(list(Path("/proc/self/fd").iterdir()))
     unpack(tmp_path / "a", *(entry(f"d{n}/e/f", b"") for n in range(100)))
     with pytest.raises(ArchiveRefused):
         unpack(tmp_path / "b", *(entry(f"d{n}/e/f", b"") for n in range(50)), entry("d0/e/f/x"))
-    assert len(list(Path("/proc/self/fd").iterdir())) == before
+    opened = (link.resolve() for link in Path("/proc/self/fd").iterdir())
+    assert [path for path in opened if path.is_relative_to(tmp_path)] == []
 
 
 def test_empty_link_target_is_rejected(tmp_path: Path) -> None:

@@ -40,12 +40,13 @@ def test_errors_are_raised_in_order() -> None:
 
 def test_nothing_is_read_after_the_block() -> None:
     """Leaving the block stops the thread, even if the source is infinite."""
+    readers: set[threading.Thread] = set()
 
     class Endless:
         def read(self, size: int, /) -> bytes:
+            readers.add(threading.current_thread())
             return bytes(size)
 
-    before = threading.active_count()
     with ReadAhead(Endless()) as ahead:
         assert ahead.read(3) == bytes(3)
-    assert threading.active_count() == before
+    assert [reader.is_alive() for reader in readers] == [False]
