@@ -40,6 +40,8 @@ _METRICS_BYTES = 4 << 20
 _QUOTA_METRIC = b"etcd_server_quota_backend_bytes "
 #: How gRPC reports that TCP failed, and that the TLS handshake timed out.
 _NO_CONNECTION = ("Failed to connect to remote host", "FD Shutdown")
+#: How etcd reports a timeout that it has noticed before the client.
+_TIMED_OUT = ("context deadline exceeded", "request timed out")
 CHECK_ETCD = "check etcd with `etcdctl endpoint health`"
 STRAY = "belongs to another etcd cluster than the other endpoints"
 STRAY_ADVICE = "stop that member, delete its data, and add it to the others with `etcdctl member add`"
@@ -134,11 +136,12 @@ class EtcdEndpoint:
 
     def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:  # noqa: PLR0911  # one for each cause
         """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
-        if failure.details() == STRAY:
+        details = failure.details() or ""
+        if details == STRAY:
             return DatastoreError(STRAY, STRAY_ADVICE)
-        if "no leader" in (failure.details() or ""):
+        if "no leader" in details:
             return DatastoreError("has no quorum", "start or reconnect more than half of etcd's members")
-        if "for learner" in (failure.details() or ""):
+        if "for learner" in details:
             return DatastoreError("is a learner", "promote it with `etcdctl member promote`")
         try:
             is_etcd = b"etcdserver" in self._get("/version")
@@ -146,11 +149,11 @@ class EtcdEndpoint:
             return self._connection_error(error)
         if not is_etcd or failure.code() is grpc.StatusCode.UNIMPLEMENTED:
             return DatastoreError("does not serve etcd's API", "use etcd's client URL, not its peer URL")
-        if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+        if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED or any(text in details for text in _TIMED_OUT):
             return DatastoreError("is too slow or has no quorum", CHECK_ETCD)
-        if any(text in (failure.details() or "") for text in _NO_CONNECTION):
+        if any(text in details for text in _NO_CONNECTION):
             return DatastoreError("was unreachable a moment ago", f"try again, and {CHECK_ETCD}")
-        return DatastoreError(f"fails with {(failure.details() or '')[:200]!r}", CHECK_ETCD)
+        return DatastoreError(f"fails with {details[:200]!r}", CHECK_ETCD)
 
     def _connection_error(self, error: Exception) -> DatastoreError:  # noqa: PLR0911  # one for each cause
         alert = str(getattr(error, "reason", ""))

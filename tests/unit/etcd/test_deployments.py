@@ -5,6 +5,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import grpc
 import pytest
 
 from etcd_server import EtcdServer, Proxy
@@ -69,6 +70,22 @@ async def test_a_sick_member_behind_one_address_is_left(on_own: EtcdCluster, mon
             proxy.redirect(on_own.etcd.endpoints[0])
             monkeypatch.setattr(client, "_RETRY_FOR_S", 5)
             await state.client.get(b"key")
+
+
+@running
+@pytest.mark.parametrize(
+    ("code", "details"),
+    [
+        (grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"),
+        (grpc.StatusCode.UNKNOWN, "context deadline exceeded"),
+        (grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out"),
+    ],
+)
+async def test_a_timeout_has_one_explanation(cluster: EtcdCluster, code: grpc.StatusCode, details: str) -> None:
+    """A call's deadline passes in etcd too, and either side may notice first."""
+    failure = grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details, "")
+    async with cluster.direct() as state:
+        assert state.client.endpoints[0].explain(failure).reason == "is too slow or has no quorum"
 
 
 @running
