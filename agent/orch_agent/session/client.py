@@ -126,7 +126,7 @@ class SessionClient:
         self._description_changed.set()
 
     def reconnect_now(self) -> None:
-        """Skips the current backoff and reconnects immediately."""
+        """Skips the current backoff, or the one after the current attempt."""
         self._reconnect_requested.set()
 
     def replace_after(self, delay_s: float) -> None:
@@ -169,6 +169,7 @@ class SessionClient:
         while not self._closing.is_set():
             started_at, address = loop.time(), self._managers.next()
             leader, turn_s = "", 0.0
+            self._reconnect_requested.clear()  # A request that comes during this attempt applies to the next one.
             try:
                 with CancellationGuard():
                     await self._run_session(address)
@@ -182,6 +183,9 @@ class SessionClient:
             log.info("session.ended", manager=address, why=self.status.last_error, leader=leader or "unknown")
             if self._closing.is_set():
                 return
+            if self._outdated.is_set():  # The manager has not failed.
+                await self._back_off(turn_s)
+                continue
             if leader and leader != address and redirected < MAX_REDIRECTS:
                 redirected += 1
                 self._managers.set_leader(leader)
@@ -194,7 +198,6 @@ class SessionClient:
 
     async def _back_off(self, timeout_s: float) -> bool:
         """Waits for the backoff to elapse. Returns True if it was interrupted."""
-        self._reconnect_requested.clear()
         await wait_for_event(self._reconnect_requested, timeout_s)
         return self._reconnect_requested.is_set()
 
@@ -250,6 +253,7 @@ class SessionClient:
         if not isinstance(first, dispatcher.ManagerMessage) or first.WhichOneof("message") != "opened":
             raise _SessionBroken("the manager did not open the session")
         self._check_term(first.term)
+        self._timing.session_opened(first.term)
         self._timing.update(first.opened.heartbeat_period_ms, first.opened.nodes, loop.time())
         self.status.connected = True
         self.status.sessions += 1

@@ -20,6 +20,17 @@ class SessionTiming:
         self._period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
         self._nodes, self._spread_s, self._has_timed_out = 0, 0.0, False
         self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
+        #: The first backoff after the next session. It grows while one leader's sessions keep breaking early.
+        self._session_backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
+        self._term = 0
+
+    def session_opened(self, term: int) -> None:
+        """Forgets the failed attempts: the outage is over, and must not slow down the recovery from the next one."""
+        if term != self._term:
+            self._term = term
+            self.reset_backoff()
+        self._backoff_ms = self._session_backoff_ms
+        self._session_backoff_ms = min(self._session_backoff_ms * 2, defaults.AGENT_BACKOFF_LAST_MS)
 
     def update(self, period_ms: int, nodes: int, now_s: float, *, is_answer: bool = True) -> None:
         """Records what the leader has said. Only an answer may put the next heartbeat off: it has a new deadline."""
@@ -66,4 +77,4 @@ class SessionTiming:
 
     def reset_backoff(self) -> None:
         """Starts again with the shortest backoff."""
-        self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
+        self._backoff_ms = self._session_backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS

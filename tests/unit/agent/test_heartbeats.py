@@ -12,6 +12,7 @@ import pytest
 
 from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
+from orch_agent.session.timing import SessionTiming
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, TrafficReport
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServicer_to_server
@@ -150,3 +151,23 @@ def test_the_agent_refuses_a_leader_of_an_older_term(tmp_path: Path) -> None:
     client = asyncio.run(run_until_heard(tmp_path, leader))
     assert leader.highest_terms[:3] == [0, 5, 5]
     assert client.status.sessions == 1
+
+
+@pytest.mark.parametrize("term", [1, 2], ids=["the same leader", "a new leader"])
+def test_an_outage_that_is_over_does_not_slow_down_the_next_reconnect(term: int) -> None:
+    """Leaders often change twice within seconds. A node that then waits 8 s for each manager is declared down."""
+    timing = SessionTiming()
+    timing.session_opened(1)
+    assert max(timing.next_backoff_s(0.0) for _ in range(10)) >= 4
+    timing.session_opened(term)
+    assert timing.next_backoff_s(1.0) <= 0.2
+
+
+def test_sessions_that_keep_breaking_back_off_until_the_leader_changes() -> None:
+    """Two hosts with one identity end each other's sessions, and each session costs a complete assignment set."""
+    timing = SessionTiming()
+    for _ in range(10):
+        timing.session_opened(1)
+    assert timing.next_backoff_s(0.1) >= 4
+    timing.session_opened(2)
+    assert timing.next_backoff_s(0.1) <= 0.1

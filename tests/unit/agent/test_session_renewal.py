@@ -16,6 +16,7 @@ from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
+from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServicer_to_server
 from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, NodeDescription
@@ -39,6 +40,12 @@ class Leader(DispatcherServicer):
             if message.HasField("leaving"):
                 self.has_left = True
                 return
+
+
+@pytest.fixture(autouse=True)
+def _long_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A renewal is not a failure, so nothing here may wait for a backoff."""
+    monkeypatch.setattr(defaults, "AGENT_BACKOFF_FIRST_MS", DAY_MS)
 
 
 @pytest.mark.parametrize(("role", "days"), [(CertificateRole.WORKER, 5), (CertificateRole.MANAGER, 0)])
