@@ -39,6 +39,8 @@ from orch_agent.network.data_path import check_data_path_port, resolve_data_path
 from orch_agent.rootless import RootlessError, outside
 from orch_agent.volumes.store import VolumeStore
 from orch_kernel.mounts import unmount
+from orch_model.access.certificate_roles import CertificateRole
+from orch_model.access.teams import stated_team
 from orch_model.ids import new_id
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
@@ -47,7 +49,7 @@ from orch_rpc import servers
 from orch_rpc.abandoned_operations import free_abandoned_operations
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization, ServerPolicy
-from orch_rpc.certificates import CertificateRole
+from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
 from orch_rpc.wakeups import merge_wakeups
@@ -102,7 +104,8 @@ class Orchd:
             loop.add_signal_handler(number, self._stopping.set)
         loop.add_signal_handler(signal.SIGPWR, self._power_down)
         systemd_notify.feed_watchdog()
-        server = servers.new_server(interceptors=[Authorization(ServerPolicy(check_scope=check_local_scope))])
+        policy = ServerPolicy(resolve_team=self._resolve_team, check_scope=check_local_scope)
+        server = servers.new_server(interceptors=[Authorization(policy)])
         LocalControlService(lambda: self._member.agent.local_view if self._member else None).add_to(server)
         daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
         await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=servers.SOCKET_GROUP)
@@ -334,6 +337,11 @@ class Orchd:
         """Asks the daemon to exit."""
         self.remove_everything = remove_everything
         self._stopping.set()
+
+    def _resolve_team(self, caller: Caller) -> str:
+        """Implements `ServerPolicy.resolve_team`. A team that this node has not heard of yet owns nothing here."""
+        team = stated_team(self._member.agent.local_view.teams(), caller.team) if self._member else None
+        return team.name if team else caller.team
 
     def _power_down(self) -> None:
         self._is_powering_down = True

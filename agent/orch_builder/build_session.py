@@ -39,7 +39,7 @@ class BuildEnvironment:
     callback_socket: Path | None = None
     allows_host_network: bool = False
     network: BuildNetwork | None = None
-    #: The caller's scope. A user with a stack prefix gets separate caches and cannot use the privileges that the node
+    #: The caller's scope. A team gets separate caches and cannot use the privileges that the node
     #: allows.
     scope: ImageScope = UNLIMITED
     #: The client's user ID on the local socket. Empty for a relayed build, which the manager audits.
@@ -96,7 +96,7 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
 
 def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
     """Adds the scope to the client-supplied owner, so that a limited user cannot access other users' contexts."""
-    return replace(listing, owner=f"\0{scope.prefix}\0{listing.owner}") if scope.prefix and listing.owner else listing
+    return replace(listing, owner=f"\0{scope.team}\0{listing.owner}") if scope.team and listing.owner else listing
 
 
 class _Client:
@@ -179,13 +179,13 @@ def _build(
 
 def _run_settings(request: BuildRequestReader, environment: BuildEnvironment) -> RunSettings:
     settings = request.run_settings(
-        is_privileged_allowed=environment.allows_privileged and not environment.scope.prefix,
-        is_host_network_allowed=environment.allows_host_network and not environment.scope.prefix,
+        is_privileged_allowed=environment.allows_privileged and not environment.scope.team,
+        is_host_network_allowed=environment.allows_host_network and not environment.scope.team,
         network=environment.network,
     )
     for name, limits in settings.ulimits.items():
-        if environment.scope.prefix and (excess := excessive_ulimit(name, *limits)):
-            raise NotPermitted(f"a user with a stack prefix may not request {excess}; lower it, or ask an admin")
+        if environment.scope.team and (excess := excessive_ulimit(name, *limits)):
+            raise NotPermitted(f"a member of a team may not request {excess}; lower it, or ask an admin")
     return settings
 
 

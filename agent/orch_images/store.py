@@ -98,7 +98,7 @@ class ImageStore:
         for directory in directories:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         (root / "empty").chmod(0o755)
-        self.layers = LayerStore(root / "layers", self._staging, durable=durable, repack=bool(scope.prefix))
+        self.layers = LayerStore(root / "layers", self._staging, durable=durable, repack=bool(scope.team))
         self.steps = StepCache(root / "cache")
         if sweep:
             self.collect_garbage()
@@ -338,7 +338,7 @@ class ImageStore:
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
             table = self._read_table()
-            if self.scope.prefix or not manifest_raw:  # other users and names rely on the existing manifest
+            if self.scope.team or not manifest_raw:  # other users and names rely on the existing manifest
                 entry = table.images.get(image_id, entry)
             names = tuple(ref.canonical for ref in references)
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms

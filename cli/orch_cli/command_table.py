@@ -68,8 +68,6 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "diff": Subcommand("stack.releases:DIFF", "Compare two versions of a stack, or one with what runs"),
             "rollback": Subcommand("stack.deploy:ROLLBACK", "Return a stack to an earlier version"),
             "promote": Subcommand("service:PROMOTE_STACK", "Promote the canaries of all its services"),
-            "grant": Subcommand("stack.grants:GRANT", "Let a stack's deployers use privileges"),
-            "revoke": Subcommand("stack.grants:REVOKE", "Take back privileges from a stack's deployers"),
         },
     ),
     "service": CommandGroup(
@@ -187,8 +185,6 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "inspect": Subcommand("inspect:NETWORK", "Show details of networks"),
             "prune": Subcommand("network:PRUNE", "Remove unused networks"),
             "rm": Subcommand("network:RM", "Remove networks", aliases=("remove",)),
-            "share": Subcommand("network:SHARE", "Let the users of a stack prefix attach to a network"),
-            "unshare": Subcommand("network:UNSHARE", "Stop sharing a network with a stack prefix"),
         },
     ),
     "route": CommandGroup(
@@ -229,20 +225,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand("volume:RM", "Remove volumes and their data", aliases=("remove",)),
         },
     ),
-    "domain": CommandGroup(
-        "Manage the domains that users with a stack prefix may route",
+    "team": CommandGroup(
+        "Manage teams and what their stacks may use",
         {
-            "grant": Subcommand("domain:GRANT", "Grant a domain to a stack prefix"),
-            "ls": Subcommand("domain:LS", "List the granted domains", aliases=("list",)),
-            "revoke": Subcommand("domain:REVOKE", "Revoke a grant; running routes stay"),
-        },
-    ),
-    "quota": CommandGroup(
-        "Manage resource quotas for stacks",
-        {
-            "set": Subcommand("quota:SET", "Create or change a quota"),
-            "ls": Subcommand("quota:LS", "List quotas and their usage", aliases=("list",)),
-            "rm": Subcommand("quota:RM", "Remove a quota", aliases=("remove",)),
+            "set": Subcommand("team:SET", "Create or change a team"),
+            "ls": Subcommand("team:LS", "List teams and the usage of their quotas", aliases=("list",)),
+            "inspect": Subcommand("team:INSPECT", "Show all that a team's members can do"),
+            "rm": Subcommand("team:RM", "Remove teams", aliases=("remove",)),
         },
     ),
     "notify": CommandGroup(
@@ -272,7 +261,6 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
                 "cluster.recovery:RECOVER", "Recover from the permanent loss of most managers (not on etcd)"
             ),
             "migrate": Subcommand("cluster.migrate:MIGRATE", "Move the state to etcd, or back to the managers"),
-            "policy": Subcommand("cluster.policy:POLICY", "List the privileges that nodes allow or deny"),
             "lock": Subcommand("cluster.lock:LOCK", "Require an unlock key when managers start"),
             "unlock": Subcommand("cluster.recovery:UNLOCK", "Unlock the manager on this node"),
         },

@@ -42,6 +42,7 @@ from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample
+from orch._teams import Teams
 from orch._usage import Usage, UsageCurve
 from orch._volumes import Volumes
 from orch_compose.loader import LoadedStack
@@ -146,6 +147,7 @@ __all__ = [
     "Step",
     "TaskTransfer",
     "Tasks",
+    "Teams",
     "TransferProgress",
     "Unauthenticated",
     "Unavailable",

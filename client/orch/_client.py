@@ -33,6 +33,7 @@ from orch._secrets_configs import Configs, Secrets
 from orch._services import Services
 from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
+from orch._teams import Teams
 from orch._volumes import Volumes
 from orch_proto import daemon_pb2
 from orch_proto.control_pb2_grpc import ControlStub
@@ -58,7 +59,8 @@ class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
     It has a handle for each kind of object: `stacks`, `services`, `jobs`, `tasks`, `containers`, `nodes`, `networks`,
-    `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `cluster` and `page`. Several
+    `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `teams`, `cluster` and `page`.
+    Several
     asyncio tasks may share a client.
     """
 
@@ -75,6 +77,7 @@ class Client:
         self.volumes: Volumes = Volumes(connection)
         self.images: Images = Images(connection)
         self.registries: Registries = Registries(connection)
+        self.teams: Teams = Teams(connection)
         self.secrets: Secrets = Secrets(connection)
         self.configs: Configs = Configs(connection)
         self.notifications: Notifications = Notifications(connection)

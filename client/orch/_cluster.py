@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing, suppress
-from typing import Any, BinaryIO, Final, Literal
+from typing import Any, BinaryIO, Final
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
@@ -20,11 +20,11 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, User
-from orch_proto.specs_pb2 import ClusterSpec, DomainGrant, PortRange, Quota
+from orch_proto.specs_pb2 import ClusterSpec
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, ObjectKind
 from orch_rpc.backups import write_part
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound, OutcomeUnknown, Unauthenticated, Unavailable, rpc_errors
+from orch_rpc.errors import OutcomeUnknown, Unauthenticated, Unavailable, rpc_errors
 from orch_support.clock import now_unix_ms
 
 _POLL_S: Final = 0.5
@@ -93,74 +93,6 @@ class ClusterHandle:
             return await self.update(cluster, cluster.spec)
 
         return await repeat_if_out_of_date(attempt)
-
-    async def set_quota(
-        self,
-        prefix: str,
-        *,
-        tasks: int | Literal["unlimited"] | None = None,
-        memory_bytes: int | Literal["unlimited"] | None = None,
-        ports: Sequence[tuple[int, int]] | None = None,
-    ) -> WriteResult[Cluster]:
-        """Creates or changes the quota that all stacks with a name prefix share. `info` reports its usage.
-
-        Args:
-            prefix: the start of the stack names, such as ``shop-``.
-            tasks: the total number of tasks. None keeps the current limit.
-            memory_bytes: the total of their memory limits. None keeps the current limit.
-            ports: the first and last port of each range that users with a stack prefix may publish for these stacks.
-                An empty list restores the default, and None keeps the current ranges.
-
-        Raises:
-            InvalidArgument: the prefix or a limit is not valid.
-        """
-
-        def edit(spec: ClusterSpec) -> None:
-            quota = next((each for each in spec.quotas if each.prefix == prefix), None)
-            if quota is None:
-                quota = spec.quotas.add(prefix=prefix)
-            _set_limit(quota, "tasks", tasks)
-            _set_limit(quota, "memory_bytes", memory_bytes)
-            if ports is not None:
-                del quota.ports[:]
-                quota.ports.extend(PortRange(first=first, last=last) for first, last in ports)
-            spec.quotas.sort(key=lambda each: each.prefix)
-
-        return await self.edit(edit)
-
-    async def remove_quota(self, prefix: str) -> WriteResult[Cluster]:
-        """Removes the quota for a prefix. Raises `NotFound` if there is none."""
-
-        def edit(spec: ClusterSpec) -> None:
-            prefixes = [quota.prefix for quota in spec.quotas]
-            if prefix not in prefixes:
-                raise NotFound(f"cannot remove the quota for {prefix}", "it does not exist", "see orch quota ls")
-            del spec.quotas[prefixes.index(prefix)]
-
-        return await self.edit(edit)
-
-    async def grant_domain(self, domain: str, prefix: str) -> WriteResult[Cluster]:
-        """Lets users with a stack prefix route a host, or all names below ``*.example.com``, in these stacks.
-
-        Raises:
-            FailedPrecondition: the domain overlaps with one of another prefix.
-        """
-
-        def edit(spec: ClusterSpec) -> None:
-            if (grant := DomainGrant(domain=domain, prefix=prefix)) not in spec.domain_grants:
-                spec.domain_grants.append(grant)
-
-        return await self.edit(edit)
-
-    async def revoke_domain(self, domain: str, prefix: str) -> WriteResult[Cluster]:
-        """Removes a grant. Stacks keep the hosts that they route. Raises `NotFound` if there is no such grant."""
-
-        def edit(spec: ClusterSpec) -> None:
-            if (grant := DomainGrant(domain=domain, prefix=prefix)) not in spec.domain_grants:
-                raise NotFound(f"cannot revoke {domain} from {prefix}", "there is no such grant", "see orch domain ls")
-            spec.domain_grants.remove(grant)
-
-        return await self.edit(edit)
 
     # ---- status ----------------------------------------------------------------------------------
 
@@ -247,7 +179,7 @@ class ClusterHandle:
         return status
 
     async def issue_user_certificate(
-        self, csr_pem: bytes, user: str, role: UserRole, *, stack_prefix: str = "", lifetime_ms: int = 0
+        self, csr_pem: bytes, user: str, role: UserRole, *, team: str = "", lifetime_ms: int = 0
     ) -> ca.IssueUserCertificateResponse:
         """Signs the certificate for a `Context`, and adds the user if the name is new.
 
@@ -257,14 +189,14 @@ class ClusterHandle:
             csr_pem: a signing request (RFC 2986) for the user's key. Only its public key is used.
             user: the name in the audit log.
             role: what the user may do.
-            stack_prefix: limits the role ``deploy`` to the stacks with this prefix.
+            team: the team of a user with the role ``deploy``, who needs one.
             lifetime_ms: the validity period, or 0 for the default.
         """
         request = ca.IssueUserCertificateRequest(
             csr_pem=csr_pem,
             user=user,
             role=ca.UserRole.Value(f"USER_ROLE_{role.upper()}"),
-            stack_prefix=stack_prefix,
+            team=team,
             lifetime_ms=lifetime_ms,
         )
         with rpc_errors(f"issue a certificate for {user}"):
@@ -473,14 +405,3 @@ class ClusterHandle:
         request = control.ReportRefusalRequest(action=action, object=subject, reason=reason)
         with rpc_errors("record a denial"):
             await self._connection.control.ReportRefusal(request)
-
-
-def _set_limit(quota: Quota, field: Literal["tasks", "memory_bytes"], limit: int | str | None) -> None:
-    if limit == "unlimited":
-        quota.ClearField(field)
-    elif limit is not None:
-        try:
-            setattr(quota, field, limit)
-        except ValueError as error:
-            what = f"cannot set the quota for {quota.prefix}"
-            raise InvalidArgument(what, f"{limit} is out of range", "use 0 or more, or unlimited") from error

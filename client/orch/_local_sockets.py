@@ -52,9 +52,7 @@ class LocalSockets:
             on_write: called after each successful write, which makes it unsafe to repeat a sequence of calls.
         """
         channel = WriteReportingChannel(self._manager if via_manager else self._daemon, on_write)
-        return Client(
-            Connection(channel, acting_as(principal), stack_prefix=principal.stack_prefix if principal else "")
-        )
+        return Client(Connection(channel, acting_as(principal), team=principal.team if principal else ""))
 
     def daemon(self, principal: Principal | None = None) -> Daemon:
         """Returns the node's daemon. `principal` is as in `client`."""

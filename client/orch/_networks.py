@@ -10,14 +10,15 @@ from functools import partial
 from orch._connection.reconnect import repeating
 from orch._objects import Objects, WriteResult
 from orch._services import Services
+from orch._teams import Teams
 from orch_model.network.features import PREDEFINED
 from orch_model.prune_filters import is_selected
 from orch_model.services.releases import restorable_specs
-from orch_proto.control_pb2 import CreateRequest, ShareNetworkRequest, Spec, UpdateRequest
+from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest
 from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network, Stack
 from orch_proto.specs_pb2 import NetworkSpec
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 
 
 class Networks(Objects[Network]):
@@ -61,31 +62,6 @@ class Networks(Objects[Network]):
         _refuse_predefined("remove", reference)
         await self._remove(reference)
 
-    async def share(self, reference: str, stack_prefix: str) -> WriteResult[Network]:
-        """Lets the users of a stack prefix attach services to a network. Needs the admin role.
-
-        Other stacks resolve those services only by their full names, such as ``shop_web``.
-
-        Raises:
-            FailedPrecondition: the prefix owns the network, or networks of its kind cannot be shared.
-        """
-        return await self._share("share", ShareNetworkRequest(network=reference, stack_prefix=stack_prefix))
-
-    async def unshare(self, reference: str, stack_prefix: str) -> WriteResult[Network]:
-        """Undoes `share`. Attached services keep running, and a warning names them.
-
-        Raises:
-            NotFound: the network is not shared with exactly this prefix.
-        """
-        request = ShareNetworkRequest(network=reference, stack_prefix=stack_prefix, unshare=True)
-        return await self._share("unshare", request)
-
-    async def _share(self, verb: str, request: ShareNetworkRequest) -> WriteResult[Network]:
-        _refuse_predefined(verb, request.network)
-        with rpc_errors(f"{verb} the network {request.network}"):
-            response = await self._connection.control.ShareNetwork(request)
-        return WriteResult(response.object.network, tuple(response.warnings))
-
     async def unused(self, *, only: PruneFilter | None = None, keep: str = "") -> builtins.list[Network]:
         """Returns the networks that no service or rollback needs and that are not shared.
 
@@ -95,12 +71,13 @@ class Networks(Objects[Network]):
         specs = [each.spec for each in services if not each.pending_delete]
         specs += restorable_specs(services, await Objects(self._connection, Stack).list())
         used = {keep, *(item.target for spec in specs for item in spec.task.networks)}  # a stack's history has names
+        used.update(name for summary in await Teams(self._connection).list() for name in summary.team.networks)
         conditions = only or PruneFilter()
         return [
             network
             for network in networks
             if used.isdisjoint((network.id, network.spec.annotations.name))
-            and not (network.pending_delete or network.spec.ingress or network.shared_with)
+            and not (network.pending_delete or network.spec.ingress)
             and is_selected(conditions, network.spec.annotations.labels, network.meta.created_at_unix_ms)
         ]
 

@@ -6,12 +6,11 @@ import asyncio
 import builtins
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final, Literal
 
-from orch._cluster import ClusterHandle
 from orch._connection.notices import Notice
 from orch._convergence.goals import Goal
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release, wait_until_gone
@@ -39,7 +38,6 @@ from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_files import load_stack
 from orch._tasks.handle import Tasks
 from orch_compose.loader import LoadedStack
-from orch_model.access.privileges import normalize
 from orch_model.builds.events import BuildEvent
 from orch_model.limits import stack_size_problems
 from orch_proto import defaults
@@ -57,7 +55,7 @@ from orch_proto.control_pb2 import (
     StackRollback,
 )
 from orch_proto.objects_pb2 import Stack, StackVersion
-from orch_proto.specs_pb2 import ClusterSpec, StackSpec
+from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import (
     OBJECT_KIND_NETWORK,
     OBJECT_KIND_SERVICE,
@@ -120,7 +118,7 @@ class Stacks(Objects[Stack]):
         Raises:
             StackFileError: the file is not valid.
             InvalidArgument: the file cannot be read, or the manager rejects the stack.
-            FailedPrecondition: something that the stack needs is missing or in use, or a policy or quota forbids it.
+            FailedPrecondition: something that the stack needs is missing or in use, or a node or quota forbids it.
         """
         started_at_unix_ms = now_unix_ms()
         loaded = await self._loaded(stack)
@@ -293,45 +291,6 @@ class Stacks(Objects[Stack]):
             change for change in deployment.changes if change.change == CHANGE_KIND_REMOVE and change.kind in _AWAITED
         ]
         return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
-
-    async def grant(self, name: str, privileges: Iterable[str]) -> None:
-        """Lets everyone who may deploy a stack use privileges in it, and change or enter the services that have them.
-
-        It needs the admin role. The stack need not exist, and keeps the privileges until `revoke` takes them back.
-
-        Raises:
-            InvalidArgument: the name or a privilege is not valid.
-        """
-        added = set(map(normalize, privileges))
-        await self._edit_grants(name, lambda granted: granted | added)
-
-    async def revoke(self, name: str, privileges: Iterable[str] = ()) -> None:
-        """Takes back privileges that `grant` gave, or all of them if none is named. Running tasks keep them.
-
-        Raises:
-            NotFound: the stack does not have one of them.
-        """
-        removed = set(map(normalize, privileges))
-
-        def without(granted: set[str]) -> set[str]:
-            if not granted or not removed <= granted:
-                why = f"it has been granted {', '.join(sorted(granted)) or 'nothing'}"
-                raise NotFound(
-                    f"cannot revoke {', '.join(sorted(removed - granted)) or 'anything'} from stack {name}", why
-                )
-            return granted - removed if removed else set()
-
-        await self._edit_grants(name, without)
-
-    async def _edit_grants(self, name: str, change: Callable[[set[str]], set[str]]) -> None:
-        def edit(spec: ClusterSpec) -> None:
-            granted = {entry.stack: set(entry.privileges) for entry in spec.policy.stack_grants}
-            granted[name] = change(granted.get(name, set()))
-            del spec.policy.stack_grants[:]
-            for stack in sorted(filter(granted.get, granted)):
-                spec.policy.stack_grants.add(stack=stack, privileges=sorted(granted[stack]))
-
-        await ClusterHandle(self._connection).edit(edit)
 
     async def remove(self, name: str, *, wait: bool = True) -> StackRemoval:
         """Removes a stack with its services, networks, secrets and configs. Volumes are kept.

@@ -6,6 +6,7 @@ import hashlib
 from typing import Final
 
 from orch_docker.documents import Document, Json, object_header, omit_empty, timestamp_ms
+from orch_model.access.teams import default_network_name
 from orch_model.network.features import (
     CLOUD_METADATA,
     DIRECT_DRIVERS,
@@ -17,7 +18,6 @@ from orch_model.network.features import (
 )
 from orch_model.network.ingress import ingress_network
 from orch_model.templates.placeholders import short_id
-from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
@@ -42,14 +42,9 @@ def is_default_reference(reference: str) -> bool:
     return reference in ("", "default", "bridge", BRIDGE.id, short_id(BRIDGE.id))
 
 
-def default_network_name(stack_prefix: str) -> str:
-    """Returns the stored name of the default network. Users with a stack prefix have their own."""
-    return f"{stack_prefix}_{defaults.STANDALONE_NETWORK}" if stack_prefix else defaults.STANDALONE_NETWORK
-
-
-def as_shown(network: Network, stack_prefix: str) -> Network:
+def as_shown(network: Network, team: str) -> Network:
     """Returns a network as a client sees it: its default network has the name and ID of ``bridge``."""
-    if network.spec.annotations.name != default_network_name(stack_prefix):
+    if network.spec.annotations.name != default_network_name(team):
         return network
     return Network(id=BRIDGE.id, meta=network.meta, spec=BRIDGE.spec, ipam=network.ipam)
 

@@ -84,9 +84,9 @@ _HOST_FIELDS: Final = (
 )
 
 
-def random_name(stack_prefix: str = "") -> str:
+def random_name(team: str = "") -> str:
     """Generates a name for an unnamed container."""
-    return f"{stack_prefix or 'container'}-{secrets.token_hex(4)}"
+    return f"{team or 'container'}-{secrets.token_hex(4)}"
 
 
 def read_standalone_spec(

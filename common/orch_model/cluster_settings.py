@@ -8,29 +8,14 @@ import ssl
 from collections.abc import Iterator
 from typing import Final
 
-from orch_model.access import privileges
-from orch_model.limits import STACK_LABEL
 from orch_model.network.addressing import port_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse
-from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, PolicyRules
+from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 
 #: In place of an ACME directory: the local CA signs for all hosts.
 ACME_OFF: Final = "off"
 #: In a manager's environment, it replaces the default directory.
 ACME_DIRECTORY_VARIABLE: Final = "ORCH_ACME_DIRECTORY"
-
-
-def policy_problems(rules: PolicyRules) -> Iterator[str]:
-    """Yields the problems with the policy rules of the cluster or a node."""
-    yield from filter(None, map(privileges.privilege_problem, (*rules.allow, *rules.deny)))
-    for word in sorted(set(map(privileges.normalize, rules.allow)) & set(map(privileges.normalize, rules.deny))):
-        yield f"{word!r} is both allowed and denied"
-    for entry in rules.stack_grants:
-        if not STACK_LABEL.fullmatch(entry.stack):
-            yield f"{entry.stack!r} is not a valid stack name"
-        yield from filter(None, map(privileges.privilege_problem, entry.privileges))
-        if privileges.ADMIN_SOCKET in entry.privileges:
-            yield f"{privileges.ADMIN_SOCKET} cannot be granted to a stack: it would make its deployers admins"
 
 
 def _is_certificate_bundle(pem: bytes) -> bool:
@@ -63,7 +48,6 @@ def _ingress_problems(config: IngressConfig) -> Iterator[str]:
 
 def cluster_problems(spec: ClusterSpec) -> Iterator[str]:
     """Yields the problems with the cluster settings. A value of 0 selects the default."""
-    yield from policy_problems(spec.policy)
     yield from _ingress_problems(spec.ingress)
     if problem := port_problem(spec.network.data_path_port):
         yield problem

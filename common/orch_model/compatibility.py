@@ -8,8 +8,10 @@ from typing import Final
 
 from google.protobuf.message import Message
 
+from orch_model.access.task_access import is_api_socket, socket_access
 from orch_proto.objects_pb2 import Cluster, EngineDescription, Node, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_proto.version import VERSION
 
 #: The form of the state that this version writes. A manager converts older forms, and rejects newer ones.
@@ -17,9 +19,9 @@ SCHEMA_VERSION: Final = 2
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
 SCHEMA_RELEASE: Final = "0.2.0.dev0"
 #: The version that agents report when they connect. Increase it when their session or `_FEATURES` changes.
-AGENT_PROTOCOL_VERSION: Final = 2
-#: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
-_FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = ()
+AGENT_PROTOCOL_VERSION: Final = 3
+#: The first protocol version whose nodes know teams.
+TEAMS_PROTOCOL_VERSION: Final = 3
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _NAMED_NODES: Final = 7
 
@@ -78,6 +80,21 @@ def with_versions(nodes: Sequence[Node]) -> str:
     )
     rest = f" and {len(names) - _NAMED_NODES} more" if len(names) > _NAMED_NODES else ""
     return ", ".join(names[:_NAMED_NODES]) + rest
+
+
+def _relies_on_team(task: Task) -> bool:
+    """Returns whether a node must know a task's team to confine its bind mounts or its socket."""
+    if not task.team:
+        return False
+    access = socket_access(task.spec.container)
+    binds = (mount for mount in task.spec.container.mounts if mount.type == MOUNT_TYPE_BIND)
+    return not all(map(is_api_socket, binds)) or (access is not None and not access.team)
+
+
+#: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
+_FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = (
+    (TEAMS_PROTOCOL_VERSION, "a team's directories and sockets", _relies_on_team),
+)
 
 
 def required_protocol(task: Task) -> tuple[int, str]:

@@ -91,7 +91,7 @@ def event_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 def container_event(task: Task, status: types.TaskStatus, action: str, time_unix_ms: int = 0) -> ObjectEvent:
     """Returns an event of a task's container. It outlives the task, so it has only what names and labels that."""
-    event = ObjectEvent(kind=types.OBJECT_KIND_TASK, action=action, id=task.id, name=task.service_name)
+    event = ObjectEvent(kind=types.OBJECT_KIND_TASK, action=action, id=task.id, name=task.service_name, team=task.team)
     event.time_unix_ns = time_unix_ms * 10**6
     event.stack = task.service_labels.get(NAMESPACE_LABEL, "") if task.stack_id else ""
     brief = event.task

@@ -26,7 +26,7 @@ class GatewayListener:
     task_id: str = ""
     task_name: str = field(default="", compare=False)
     role: str = field(default="", compare=False)
-    stack_prefix: str = field(default="", compare=False)
+    team: str = field(default="", compare=False)
 
     @property
     def is_page(self) -> bool:

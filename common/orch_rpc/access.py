@@ -3,8 +3,8 @@
     LOCAL      root or the orch group, over a manager's Unix socket
     MANAGER    a manager certificate
     WORKER     a worker certificate, valid only for its own node (`Call.require_node`)
-    ADMIN      a user certificate with the admin role; likewise DEPLOY and READ
-    LIMITED    the deploy role with a stack prefix; each request must also pass `ServerPolicy.check_scope`
+    ADMIN      a user certificate with the admin role; likewise READ
+    DEPLOY     a member of a team; each request must also pass `ServerPolicy.check_scope`
     ANONYMOUS  TLS without a client certificate, used by joining nodes
 
 A forwarded call is authorized as its original caller.
@@ -17,14 +17,10 @@ from dataclasses import dataclass
 from enum import Flag, auto
 from typing import Any, Final
 
-from orch_model.access.stack_prefix import prefix_covers
-from orch_model.access.task_access import PREFIX_LABEL, socket_access
 from orch_model.nodes import FILE_CALLS, READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
-from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.actions import kind_name, transfer_name
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from orch_rpc.errors import Denial, PermissionDenied
 
 
 class Callers(Flag):
@@ -38,14 +34,12 @@ class Callers(Flag):
     DEPLOY = auto()
     ADMIN = auto()
     ANONYMOUS = auto()
-    LIMITED = auto()
 
-    READERS = LOCAL | MANAGER | READ | LIMITED | DEPLOY | ADMIN
-    DEPLOYERS = LOCAL | LIMITED | DEPLOY | ADMIN
-    UNLIMITED_DEPLOYERS = LOCAL | DEPLOY | ADMIN
+    READERS = LOCAL | MANAGER | READ | DEPLOY | ADMIN
+    DEPLOYERS = LOCAL | DEPLOY | ADMIN
     ADMINS = LOCAL | ADMIN
     NODES = MANAGER | WORKER
-    AUTHENTICATED = LOCAL | MANAGER | WORKER | READ | LIMITED | DEPLOY | ADMIN
+    AUTHENTICATED = LOCAL | MANAGER | WORKER | READ | DEPLOY | ADMIN
 
 
 _USERS: Final = {UserRole.READ: Callers.READ, UserRole.DEPLOY: Callers.DEPLOY, UserRole.ADMIN: Callers.ADMIN}
@@ -59,8 +53,6 @@ _KINDS: Final = {
 
 def category_of(caller: Caller) -> Callers:
     """Returns the category that a caller belongs to."""
-    if caller.stack_prefix and caller.user_role is UserRole.DEPLOY:
-        return Callers.LIMITED
     return _KINDS[caller.kind] if caller.user_role is None else _USERS[caller.user_role]
 
 
@@ -112,15 +104,15 @@ _NODE_CALLS: Final = {
     "volume_list": Callers.READERS,
     "task_stats": Callers.READERS,
     "usage": Callers.READERS,
-    "image_tag": Callers.UNLIMITED_DEPLOYERS,
-    "image_remove": Callers.UNLIMITED_DEPLOYERS,
+    "image_tag": Callers.ADMINS,
+    "image_remove": Callers.ADMINS,
     "image_resolve": Callers.DEPLOYERS,
     "volume_create": Callers.DEPLOYERS,
     "volume_prune": Callers.DEPLOYERS,
     "volume_supersede": Callers.NOBODY,  # only the leader sends it
     "volume_remove": Callers.DEPLOYERS,
-    "network_examine": Callers.UNLIMITED_DEPLOYERS,
-    "ports_try": Callers.UNLIMITED_DEPLOYERS,
+    "network_examine": Callers.ADMINS,
+    "ports_try": Callers.ADMINS,
 }
 #: The kind of the messages that follow the start of a stream.
 _INPUT: Final = "input"
@@ -135,9 +127,9 @@ _NODE_RELAYS: Final = {
     "image_import": Callers.DEPLOYERS,
     "image_load": Callers.DEPLOYERS,
     "image_pull": Callers.DEPLOYERS,
-    "image_push": Callers.UNLIMITED_DEPLOYERS,  # uses the cluster's or the node's credentials
-    "image_save": Callers.UNLIMITED_DEPLOYERS,
-    "image_prune": Callers.UNLIMITED_DEPLOYERS,
+    "image_push": Callers.ADMINS,  # uses the cluster's or the node's credentials
+    "image_save": Callers.ADMINS,
+    "image_prune": Callers.ADMINS,
     "registry_check": Callers.DEPLOYERS,
     _INPUT: Callers.DEPLOYERS,
 }
@@ -199,7 +191,9 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "PlanUpdate": AccessRule(
         Callers.DEPLOYERS, variants=Variants(lambda request: kind_name(request.kind), _OBJECT_KINDS)
     ),
-    "ShareNetwork": _write(Callers.ADMINS),
+    "SetTeam": _write(Callers.ADMINS),
+    "ListTeams": _read(),
+    "RemoveTeam": _write(Callers.ADMINS),
     "Watch": _read(),
     "Events": _read(),
     "ObjectEvents": _read(),
@@ -210,7 +204,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "GetUnlockKey": _write(Callers.ADMINS),  # audited, like a backup
     "UnlockKey": _write(Callers.ADMINS),
     "Migrate": _write(Callers.ADMINS),
-    "SetLogin": _write(Callers.DEPLOYERS),
+    "SetLogin": _write(Callers.ADMINS),
     "ListLogins": _read(),
     "RemoveLogin": _write(Callers.DEPLOYERS),
     "AddDestination": _write(Callers.ADMINS),
@@ -318,7 +312,7 @@ def describe_allowed_callers(callers: Callers) -> str:
     """Lists the given callers in words, for error messages."""
     names = {
         Callers.ADMIN: "users with the admin role",
-        Callers.DEPLOY: "users with the deploy role" + ("" if Callers.LIMITED in callers else " and no stack prefix"),
+        Callers.DEPLOY: "users with the deploy role",
         Callers.READ: "users with the read role",
         Callers.MANAGER: "managers",
         Callers.WORKER: "workers",
@@ -326,28 +320,3 @@ def describe_allowed_callers(callers: Callers) -> str:
         Callers.ANONYMOUS: "joining nodes",
     }
     return ", ".join(word for flag, word in names.items() if flag in callers) or "nobody"
-
-
-def require_socket_access(caller: Caller, container: ContainerSpec, failure: str) -> None:
-    """Checks that controlling a container cannot escalate a deploy user's privileges through its Docker socket.
-
-    Raises:
-        PermissionDenied: the socket has a higher role or a wider prefix. `failure` says what was tried.
-    """
-    access = socket_access(container)
-    if access is None or caller.user_role is not UserRole.DEPLOY:
-        return
-    if access.role == UserRole.ADMIN:
-        raise PermissionDenied(
-            failure,
-            f"its Docker socket has the admin role, and you are {caller}",
-            "ask an admin",
-            denial=Denial.PRIVILEGES,
-        )
-    if not prefix_covers(caller.stack_prefix, access.stack_prefix):
-        raise PermissionDenied(
-            failure,
-            "its Docker socket reaches stacks other than yours",
-            f"set x-orch.docker_api_prefix, or the container label {PREFIX_LABEL}, to {caller.stack_prefix}",
-            denial=Denial.PRIVILEGES,
-        )

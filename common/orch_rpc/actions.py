@@ -5,7 +5,7 @@ A description quotes names and counts only. Commands, paths in containers, label
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -207,45 +207,7 @@ def _update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     elif isinstance(item, Cluster) and request.spec.HasField("cluster"):
         settings = _setting_names(_changed_fields(item.spec, request.spec.cluster))
         text = f"change the cluster's {settings}" if settings else "update the cluster"
-        if settings == "policy":
-            text = _policy_change(item.spec.policy, request.spec.cluster.policy) or text
-        elif settings == "quotas":
-            text = _quota_change(item.spec, request.spec.cluster) or text
-        elif _changed_fields(item.spec, request.spec.cluster) == ["domain_grants"]:
-            text = _domain_change(item.spec, request.spec.cluster) or text
     return AuditAction(text or plain.text, plain.subject, plain.object_id)
-
-
-def _policy_change(old: specs.PolicyRules, new: specs.PolicyRules) -> str:
-    def missing(items: Iterable[str], among: Iterable[str]) -> str:
-        return " and ".join(sorted(set(items) - set(among)))
-
-    changes = [
-        ("allow", missing(new.allow, old.allow), ""),
-        ("deny", missing(new.deny, old.deny), ""),
-        ("remove the rule", missing((*old.allow, *old.deny), (*new.allow, *new.deny)), ""),
-    ]
-    before, after = ({entry.stack: entry.privileges for entry in rules.stack_grants} for rules in (old, new))
-    for stack in sorted({*before, *after}):
-        had, has = before.get(stack, ()), after.get(stack, ())
-        changes.append(("grant", missing(has, had), f" to stack {stack}"))
-        changes.append(("revoke", missing(had, has), f" from stack {stack}"))
-    parts = [f"{verb} {names}{where}" for verb, names, where in changes if names]
-    if old.strict != new.strict:
-        parts.append(f"turn the strict policy {'on' if new.strict else 'off'}")
-    return ", ".join(parts)
-
-
-def _quota_change(old: specs.ClusterSpec, new: specs.ClusterSpec) -> str:
-    before, after = ({quota.prefix: quota for quota in spec.quotas} for spec in (old, new))
-    changed = (prefix for prefix in sorted({*before, *after}) if before.get(prefix) != after.get(prefix))
-    return ", ".join(f"{'set' if prefix in after else 'remove'} the quota for {prefix}" for prefix in changed)
-
-
-def _domain_change(old: specs.ClusterSpec, new: specs.ClusterSpec) -> str:
-    before, after = ({(grant.domain, grant.prefix) for grant in spec.domain_grants} for spec in (old, new))
-    granted = (f"grant {domain} to {prefix}" for domain, prefix in sorted(after - before))
-    return ", ".join([*granted, *(f"revoke {domain} from {prefix}" for domain, prefix in sorted(before - after))])
 
 
 def _changed_fields(old: Any, new: Any) -> list[str]:
@@ -258,8 +220,6 @@ def _setting_names(fields: list[str]) -> str:
 
 def _node_change(node: Node, spec: specs.NodeSpec) -> str:
     changed = _changed_fields(node.spec, spec)
-    if changed == ["policy"] and (rules := _policy_change(node.spec.policy, spec.policy)):
-        return f"{rules} on {_name(node)}"
     verbs = []
     if "desired_role" in changed and spec.desired_role in _ROLE_VERBS:
         verbs.append(_ROLE_VERBS[spec.desired_role])
@@ -300,11 +260,20 @@ def _rebalance(request: control.RebalanceRequest, _find: Finder) -> AuditAction:
     return _planned(action) if request.dry_run else action
 
 
-def _share(request: control.ShareNetworkRequest, find: Finder) -> AuditAction:
-    kind = types.OBJECT_KIND_NETWORK
-    verb = "stop sharing" if request.unshare else "share"
-    plain = _on_object(verb, kind, request.network, find(kind, request.network))
-    return AuditAction(f"{plain.text} with {request.stack_prefix}", plain.subject, plain.object_id)
+def _set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
+    old, new, subject = request.previous, request.team, f"team {request.team.name}"
+    changes = []
+    for name in _changed_fields(old, new):
+        if name in ("privileges", "domains", "networks", "constraints"):
+            before, after = set(getattr(old, name)), set(getattr(new, name))
+            changes += [f"add {item}" for item in sorted(after - before)]
+            changes += [f"remove {item}" for item in sorted(before - after)]
+        elif name in ("ports", "tasks", "memory_bytes"):
+            changes.append(f"set its {name.removesuffix('_bytes')}")
+    if request.adopt:
+        changes.append("adopt existing objects")
+    text = f"{'change' if old.name else 'create'} {subject}"
+    return AuditAction(f"{text}: {', '.join(changes)}" if changes else text, subject)
 
 
 def _logs(request: control.LogsRequest, _find: Finder) -> AuditAction:
@@ -339,7 +308,7 @@ def _on_named_node(text: str) -> _Describer:
 
 def _add_user(request: ca.IssueUserCertificateRequest, _find: Finder) -> AuditAction:
     role = enum_word(ca.UserRole, request.role) if request.role in ca.UserRole.values() else "unknown"
-    scope = f" and the stack prefix {request.stack_prefix}" if request.stack_prefix else ""
+    scope = f" in team {request.team}" if request.team else ""
     return AuditAction(f"add user {request.user} with the role {role}{scope}", f"user {request.user}")
 
 
@@ -387,7 +356,9 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/Rebalance": _rebalance,
     "Control/PlanScale": lambda request, find: _planned(_scale(request, find)),
     "Control/PlanUpdate": lambda request, find: _planned(_update(request, find)),
-    "Control/ShareNetwork": _share,
+    "Control/SetTeam": _set_team,
+    "Control/ListTeams": "list the teams",
+    "Control/RemoveTeam": "remove [team {0.name}]",
     "Control/Watch": "watch for changes",
     "Control/Events": "read the events",
     "Control/ObjectEvents": "read the events",

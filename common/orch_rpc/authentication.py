@@ -70,8 +70,8 @@ def _acting_user(values: list[bytes], peer: Caller) -> Caller:
             what, f"{peer} is not connected to the manager's Unix socket", denial=Denial.IMPERSONATION
         )
     user = _parse_caller(values, peer)
-    if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
-        raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")
+    if user.kind is not CallerKind.USER or not user.id or (user.team and user.user_role is UserRole.ADMIN):
+        raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot be in a team")
     return replace(user, address=user.address or peer.address)
 
 
@@ -115,7 +115,7 @@ def certificate_caller(certificate_pem: bytes) -> Caller:
         id=subject.name,
         cluster_id=subject.cluster_id,
         user_role=USER_ROLES.get(subject.role),
-        stack_prefix=subject.stack_prefix,
+        team=subject.team,
         not_after_unix_ms=found.not_after_unix_ms,
         serial=found.serial,
         issuer_key_id=found.issuer_key_id,
@@ -135,7 +135,7 @@ def _parse_caller(values: list[bytes], manager: Caller) -> Caller:
             id=str(read["id"]),
             cluster_id=str(read["cluster"]),
             user_role=UserRole(role) if role else None,
-            stack_prefix=str(read["prefix"]),
+            team=str(read["prefix"]),
             not_after_unix_ms=int(read["not_after"]),
             address=str(read["address"]),
             serial=str(read["serial"]),

@@ -125,15 +125,14 @@ class ServerPolicy:
     check_certificate: Callable[[Caller], None] = lambda _caller: None
     #: Like `check_certificate`, but first brings the server's state up to date if the certificate is unknown.
     admit_certificate: Callable[[Caller], Awaitable[None]] = _no_revocations
-    #: Raises PermissionDenied if a request is outside a limited user's stacks. Takes the caller, the method
+    #: Returns the name of the team that a caller states. Raises OrchError if there is no such team.
+    resolve_team: Callable[[Caller], str] = lambda caller: caller.team
+    #: Raises PermissionDenied if a request reaches outside the caller's team. Takes the caller, the method
     #: ("Control/ApplyStack") and the request. Also called for reads and for every message of a stream.
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
-    #: Raises PermissionDenied if a deploy user's request involves a task whose Docker API socket has more privileges
-    #: than the user.
-    check_socket_access: Callable[[Caller, Any], None] = lambda _caller, _request: None
     #: Looks up the objects that requests refer to, so that audit entries can name them.
     find: Finder = find_nothing
-    #: Runs the three functions above for the current call. A manager does so in another thread.
+    #: Runs the two functions above for the current call. A manager does so in another thread.
     run_lookups: Callable[[Callable[[], None]], Awaitable[None]] = _run_at_once
     #: Receives the audit entries.
     audit: Callable[[AuditEntry], None] = record
@@ -181,6 +180,15 @@ async def wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
         async with asyncio.timeout(_FIRST_REQUEST_TIMEOUT_S):
             return await anext(requests, None)
     return None
+
+
+def without_team(caller: Caller) -> PermissionDenied:
+    """Returns the error for a deployer of 0.1.0 who has not got a team, or for a task that names a missing one."""
+    why = f"there is no team {caller.team}" if caller.team else "a deployer must belong to a team"
+    advice = f"ask an admin to run: orch cluster user add {caller.id} --team TEAM"
+    if caller.id.startswith("task:"):
+        advice = "create the team with orch team set, or change the service's x-orch.docker_api_prefix"
+    return PermissionDenied(f"cannot accept calls from {caller}", why, advice, denial=Denial.ROLE)
 
 
 def _require_member(caller: Caller, allowed: Callers) -> None:
@@ -343,6 +351,10 @@ class _Guard:
                 await self._policy.admit_certificate(peer)
                 await self._policy.admit_certificate(call.caller)
             self._check_caller(call.caller)
+            if call.caller.team:
+                call.caller = replace(call.caller, team=self._policy.resolve_team(call.caller))
+            elif call.caller.user_role is UserRole.DEPLOY:
+                raise without_team(call.caller)
             _require_member(call.caller, self._rule.callers)
         except OrchError as error:
             self._writes = True  # denied reads are audited too
@@ -412,10 +424,8 @@ class _Guard:
         """Checks a request, or one message of a stream, against the table and the caller's scope."""
         if (variants := self._rule.variants) is not None:
             _require_member(caller, variants(request))
-        if caller.stack_prefix:
+        if caller.team:
             self._policy.check_scope(caller, self._method, request)
-        if caller.user_role is UserRole.DEPLOY:
-            self._policy.check_socket_access(caller, request)
 
     def _observe(self, call: Call, output: RelayOutput) -> None:
         """Records a relayed call when it starts, since it may last for hours, and when the node reports its outcome."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -18,8 +17,6 @@ ACT_AS_KEY: Final = "orch-act-as-bin"
 LOGIN_KEY: Final = "orch-login-bin"
 #: The metadata key that marks a call as coming from the web page. It only labels the address in the audit log.
 PAGE_KEY: Final = "orch-page"
-#: A valid prefix of stack names, in a certificate or a quota.
-STACK_PREFIX: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}", re.ASCII)
 
 
 class CallerKind(StrEnum):
@@ -65,8 +62,8 @@ class Caller:
     cluster_id: str = ""
     #: Set only for users.
     user_role: UserRole | None = None
-    #: Limits a user to the stacks with this prefix. Empty means no limit.
-    stack_prefix: str = ""
+    #: Limits a user to the objects of this team. Every deployer has one, and so may a task that only reads.
+    team: str = ""
     #: When the certificate expires, or 0 without a certificate.
     not_after_unix_ms: int = 0
     #: The ID of the manager that forwarded the call. Empty for a direct call.
@@ -82,7 +79,7 @@ class Caller:
 
     def __str__(self) -> str:
         if self.user_role is not None:
-            limit = f", stacks {self.stack_prefix}*" if self.stack_prefix else ""
+            limit = f", team {self.team}" if self.team else ""
             return f"user {self.id} ({self.user_role}{limit})"
         return f"{self.kind} {self.id}".rstrip()
 
@@ -90,6 +87,10 @@ class Caller:
     def is_node(self) -> bool:
         """Whether the caller is a manager or a worker."""
         return self.kind in (CallerKind.MANAGER, CallerKind.WORKER)
+
+    def may_see(self, owner: str) -> bool:
+        """Returns whether the caller may read the objects of a team, or with "" those of the administrators."""
+        return self.team in ("", owner)
 
     @property
     def share(self) -> str:
@@ -103,7 +104,7 @@ class Caller:
             "id": self.id,
             "cluster": self.cluster_id,
             "role": self.user_role or "",
-            "prefix": self.stack_prefix,
+            "prefix": self.team,
             "not_after": self.not_after_unix_ms,
             "address": self.address,
             "serial": self.serial,
@@ -123,16 +124,16 @@ def share_of(user: str) -> str:
 
 
 def act_as(
-    name: str, role: UserRole, stack_prefix: str = "", address: str = "", serial: str = ""
+    name: str, role: UserRole, team: str = "", address: str = "", serial: str = ""
 ) -> tuple[tuple[str, bytes], ...]:
     """Returns metadata that makes a call over the Unix socket count as a user's, for authorization and auditing.
 
     Args:
         name: the user's name.
         role: the user's role.
-        stack_prefix: limits the deploy and read roles to the stacks with this prefix.
+        team: limits the deploy and read roles to the objects of this team.
         address: where the user connected from, if the caller is a proxy.
         serial: the serial number of the user's certificate, if any. The call then fails once that is revoked.
     """
-    user = Caller(CallerKind.USER, name, user_role=role, stack_prefix=stack_prefix, address=address, serial=serial)
+    user = Caller(CallerKind.USER, name, user_role=role, team=team, address=address, serial=serial)
     return ((ACT_AS_KEY, dict(user.to_metadata())[FORWARDED_CALLER_KEY]),)

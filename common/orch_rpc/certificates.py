@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from orch_model.access.certificate_roles import STACK_PREFIX_URI
+from orch_model.access.certificate_roles import TEAM_URI
 from orch_model.access.certificate_roles import CertificateRole as CertificateRole  # noqa: PLC0414 -- re-exported
 from orch_proto import defaults
 from orch_rpc.channels import MANAGER_SERVER_NAME
@@ -49,7 +49,7 @@ class Subject:
     role: CertificateRole
     cluster_id: str
     #: Limits a user to the stacks with this prefix. Empty means no limit.
-    stack_prefix: str = ""
+    team: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,8 +341,8 @@ def _alternative_names(subject: Subject) -> list[x509.GeneralName]:
         names.append(x509.DNSName(f"{subject.name}.{_NODE_DOMAIN}"))
     if subject.role is CertificateRole.MANAGER:
         names.append(x509.DNSName(MANAGER_SERVER_NAME))
-    if subject.stack_prefix:
-        names.append(x509.UniformResourceIdentifier(f"{STACK_PREFIX_URI}{subject.stack_prefix}"))
+    if subject.team:
+        names.append(x509.UniformResourceIdentifier(f"{TEAM_URI}{subject.team}"))
     return names
 
 
@@ -390,7 +390,7 @@ def facts(certificate_pem: bytes) -> CertificateInfo:
             name=_attribute(certificate, NameOID.COMMON_NAME),
             role=CertificateRole(_attribute(certificate, NameOID.ORGANIZATIONAL_UNIT_NAME)),
             cluster_id=_attribute(certificate, NameOID.ORGANIZATION_NAME),
-            stack_prefix=_stack_prefix(certificate),
+            team=_team(certificate),
         )
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
     except (*_MALFORMED, x509.ExtensionNotFound) as error:
@@ -417,18 +417,18 @@ def _attribute(certificate: x509.Certificate, kind: x509.ObjectIdentifier) -> st
     return values[0]
 
 
-def _stack_prefix(certificate: x509.Certificate) -> str:
+def _team(certificate: x509.Certificate) -> str:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return ""
     found = [
-        uri.removeprefix(STACK_PREFIX_URI)
+        uri.removeprefix(TEAM_URI)
         for uri in names.get_values_for_type(x509.UniformResourceIdentifier)
-        if uri.startswith(STACK_PREFIX_URI)
+        if uri.startswith(TEAM_URI)
     ]
     if len(found) > 1:
-        raise ValueError("several stack prefixes")
+        raise ValueError("several teams")
     return found[0] if found else ""
 
 

@@ -7,7 +7,7 @@ OrchError                  base class: what failed, why, and what to do next
 ├── PermissionDenied       PERMISSION_DENIED    the caller may not do this
 ├── Unauthenticated        UNAUTHENTICATED      the caller has no valid identity
 ├── FailedPrecondition     FAILED_PRECONDITION  the state of the cluster forbids it; nothing was changed
-│   └── PolicyRefusal                           a node policy or a quota forbids it; audited as a denial
+│   └── PolicyRefusal                           a node or a quota forbids it; audited as a denial
 ├── OutOfDate              ABORTED              the object has changed: read it again, then retry
 ├── ResourceExhausted      RESOURCE_EXHAUSTED   a limit was reached
 ├── OutcomeUnknown         DEADLINE_EXCEEDED    the write may have happened: check before retrying
@@ -120,7 +120,7 @@ class FailedPrecondition(OrchError):
 
 
 class PolicyRefusal(FailedPrecondition):
-    """Raised when a node policy or a quota forbids the call. The audit log records it as denied."""
+    """Raised when a node or a quota forbids the call. The audit log records it as denied."""
 
     denial = Denial.POLICY
 

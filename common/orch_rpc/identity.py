@@ -19,8 +19,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from orch_model.access.certificate_roles import CertificateRole
 from orch_rpc import certificates
-from orch_rpc.certificates import CertificateInfo, CertificateRole
+from orch_rpc.certificates import CertificateInfo
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
 from orch_support import clock
 from orch_support.state_files import remove_file, sync_directory, write_file

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from orch import Principal, UserRole, connect
-from orch_model.access.certificate_roles import STACK_PREFIX_URI
+from orch_model.access.certificate_roles import TEAM_URI
 from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults
 from orch_proto.ca_pb2 import IssueServerCertificateResponse
@@ -26,7 +26,7 @@ _PEER_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred
 def unix_principal(listener: GatewayListener, client: socket.socket) -> Principal:
     """Returns the client of a Unix socket. The colon in its name cannot occur in the name of a certificate."""
     if listener.kind == "task":
-        return Principal(f"task:{listener.task_name}", UserRole(listener.role), listener.stack_prefix)
+        return Principal(f"task:{listener.task_name}", UserRole(listener.role), listener.team)
     credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
     pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
     try:
@@ -44,7 +44,7 @@ def certificate_principal(certificate: dict[str, Any], address: str) -> tuple[Pr
         return Principal(f"node:{name}", UserRole.READ, address=address), "the certificate belongs to a node"
     uris = (value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI")
     serial = f"{int(certificate['serialNumber'], 16):x}"
-    return Principal(name, role, next(uris, "").removeprefix(STACK_PREFIX_URI), address, serial), ""
+    return Principal(name, role, next(uris, "").removeprefix(TEAM_URI), address, serial), ""
 
 
 class TlsContexts:

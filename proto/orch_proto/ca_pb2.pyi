@@ -188,12 +188,12 @@ class IssueUserCertificateRequest(_message.Message):
     CSR_PEM_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     LIFETIME_MS_FIELD_NUMBER: _builtins.int
     csr_pem: _builtins.bytes
     user: _builtins.str
     role: Global___UserRole.ValueType
-    stack_prefix: _builtins.str
+    team: _builtins.str
     """Limits the user to the stacks with this prefix."""
     lifetime_ms: _builtins.int
     def __init__(
@@ -202,12 +202,12 @@ class IssueUserCertificateRequest(_message.Message):
         csr_pem: _builtins.bytes = ...,
         user: _builtins.str = ...,
         role: Global___UserRole.ValueType = ...,
-        stack_prefix: _builtins.str = ...,
+        team: _builtins.str = ...,
         lifetime_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["csr_pem", b"csr_pem", "lifetime_ms", b"lifetime_ms", "role", b"role", "stack_prefix", b"stack_prefix", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["csr_pem", b"csr_pem", "lifetime_ms", b"lifetime_ms", "role", b"role", "team", b"team", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -344,7 +344,7 @@ class Grant(_message.Message):
     """The stored service does not have it."""
     amounts_to_root: _builtins.bool
     needs_confirmation: _builtins.bool
-    """It is new, amounts to root, and the policy does not allow it on every node."""
+    """It is new and amounts to root."""
     def __init__(
         self,
         *,
@@ -1557,30 +1557,165 @@ class RemoveResponse(_message.Message):
 Global___RemoveResponse: _TypeAlias = RemoveResponse  # noqa: Y015
 
 @_typing.final
-class ShareNetworkRequest(_message.Message):
+class SetTeamRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    NETWORK_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
-    UNSHARE_FIELD_NUMBER: _builtins.int
-    network: _builtins.str
-    """A name, ID or ID prefix."""
-    stack_prefix: _builtins.str
-    unshare: _builtins.bool
+    TEAM_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    ADOPT_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    adopt: _builtins.bool
+    """Give the team the administrators' objects that have its names, including the reserved ones."""
+    force: _builtins.bool
+    """Accept new privileges that make the team's members administrators."""
+    @_builtins.property
+    def team(self) -> _specs_pb2.Team: ...
+    @_builtins.property
+    def previous(self) -> _specs_pb2.Team:
+        """The team as the client has read it. Absent if it is new. The request fails if that is out of date."""
+
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `adopt`: the names of the stacks, and of the services outside stacks, that stay with the administrators."""
+
     def __init__(
         self,
         *,
-        network: _builtins.str = ...,
-        stack_prefix: _builtins.str = ...,
-        unshare: _builtins.bool = ...,
+        team: _specs_pb2.Team | None = ...,
+        previous: _specs_pb2.Team | None = ...,
+        adopt: _builtins.bool = ...,
+        kept: _abc.Iterable[_builtins.str] | None = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["previous", b"previous", "team", b"team"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["network", b"network", "stack_prefix", b"stack_prefix", "unshare", b"unshare"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt", b"adopt", "force", b"force", "kept", b"kept", "previous", b"previous", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ShareNetworkRequest: _TypeAlias = ShareNetworkRequest  # noqa: Y015
+Global___SetTeamRequest: _TypeAlias = SetTeamRequest  # noqa: Y015
+
+@_typing.final
+class RemoveTeamRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    force: _builtins.bool
+    """Give its stacks, services and containers to the administrators, instead of refusing."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveTeamRequest: _TypeAlias = RemoveTeamRequest  # noqa: Y015
+
+@_typing.final
+class TeamChange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRANSFERRED_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transferred(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What has changed its owner, such as "stack shop"."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        transferred: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transferred", b"transferred", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TeamChange: _TypeAlias = TeamChange  # noqa: Y015
+
+@_typing.final
+class ListTeamsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTeamsRequest: _TypeAlias = ListTeamsRequest  # noqa: Y015
+
+@_typing.final
+class ListTeamsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEAMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def teams(self) -> _containers.RepeatedCompositeFieldContainer[Global___TeamSummary]: ...
+    def __init__(
+        self,
+        *,
+        teams: _abc.Iterable[Global___TeamSummary] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["teams", b"teams"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTeamsResponse: _TypeAlias = ListTeamsResponse  # noqa: Y015
+
+@_typing.final
+class TeamSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEAM_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    STACKS_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    tasks: _builtins.int
+    """What its services count towards the quota."""
+    memory_bytes: _builtins.int
+    @_builtins.property
+    def team(self) -> _specs_pb2.Team: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of its users. Empty unless the caller is an administrator."""
+
+    @_builtins.property
+    def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        team: _specs_pb2.Team | None = ...,
+        members: _abc.Iterable[_builtins.str] | None = ...,
+        stacks: _abc.Iterable[_builtins.str] | None = ...,
+        tasks: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["team", b"team"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "memory_bytes", b"memory_bytes", "stacks", b"stacks", "tasks", b"tasks", "team", b"team"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TeamSummary: _TypeAlias = TeamSummary  # noqa: Y015
 
 @_typing.final
 class ServiceScale(_message.Message):
@@ -2149,6 +2284,7 @@ class ObjectEvent(_message.Message):
     STACK_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     time_unix_ns: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     action: _builtins.str
@@ -2156,6 +2292,8 @@ class ObjectEvent(_message.Message):
     name: _builtins.str
     """For a task, and for what it mounts or joins, the name of its service."""
     stack: _builtins.str
+    team: _builtins.str
+    """The team that owned the object. Empty for the administrators."""
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -2173,10 +2311,11 @@ class ObjectEvent(_message.Message):
         stack: _builtins.str = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         task: _objects_pb2.Task | None = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "id", b"id", "kind", b"kind", "name", b"name", "stack", b"stack", "task", b"task", "time_unix_ns", b"time_unix_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "id", b"id", "kind", b"kind", "name", b"name", "stack", b"stack", "task", b"task", "team", b"team", "time_unix_ns", b"time_unix_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2244,6 +2383,7 @@ class ClusterEvent(_message.Message):
     GAP_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     SWARM_EVENTS_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     timestamp_unix_ms: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
@@ -2260,6 +2400,8 @@ class ClusterEvent(_message.Message):
     """Why a task failed."""
     position: _builtins.int
     """Identifies and orders events. It is the same on all managers."""
+    team: _builtins.str
+    """The team that owned the object. Empty for the administrators."""
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Where they apply: the names of the "stack" and the "service", the stack's "version" at the time, the ID of the "node"
@@ -2297,10 +2439,11 @@ class ClusterEvent(_message.Message):
         gap: Global___EventGap | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         swarm_events: _abc.Iterable[Global___ObjectEvent] | None = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "author", b"author", "failure", b"failure", "gap", b"gap", "index", b"index", "kind", b"kind", "labels", b"labels", "level", b"level", "object_id", b"object_id", "object_name", b"object_name", "output", b"output", "position", b"position", "reason", b"reason", "swarm_events", b"swarm_events", "timestamp_unix_ms", b"timestamp_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attributes", b"attributes", "author", b"author", "failure", b"failure", "gap", b"gap", "index", b"index", "kind", b"kind", "labels", b"labels", "level", b"level", "object_id", b"object_id", "object_name", b"object_name", "output", b"output", "position", b"position", "reason", b"reason", "swarm_events", b"swarm_events", "team", b"team", "timestamp_unix_ms", b"timestamp_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2643,8 +2786,7 @@ class ClusterInfoResponse(_message.Message):
     LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
     NO_LEADER_FOR_MS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
-    QUOTA_USAGE_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     MANAGERS_NEEDED_FIELD_NUMBER: _builtins.int
     NO_LEADER_REASON_FIELD_NUMBER: _builtins.int
     NO_LEADER_ADVICE_FIELD_NUMBER: _builtins.int
@@ -2666,8 +2808,8 @@ class ClusterInfoResponse(_message.Message):
     """Empty if there is no leader."""
     no_leader_for_ms: _builtins.int
     """How long the cluster has had no leader. If set, the response reflects only this manager's view."""
-    stack_prefix: _builtins.str
-    """The stack prefix that the caller is limited to, if any."""
+    team: _builtins.str
+    """The caller's team, if any."""
     managers_needed: _builtins.int
     """How many of the voting managers must be alive: a majority, or one on etcd."""
     no_leader_reason: _builtins.str
@@ -2689,8 +2831,6 @@ class ClusterInfoResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For example, a warning about an even number of managers."""
 
-    @_builtins.property
-    def quota_usage(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]: ...
     @_builtins.property
     def datastore(self) -> Global___DatastoreInfo:
         """Only on etcd, and only for administrators."""
@@ -2722,8 +2862,7 @@ class ClusterInfoResponse(_message.Message):
         leader_node_id: _builtins.str = ...,
         no_leader_for_ms: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
-        quota_usage: _abc.Iterable[Global___QuotaUsage] | None = ...,
-        stack_prefix: _builtins.str = ...,
+        team: _builtins.str = ...,
         managers_needed: _builtins.int = ...,
         no_leader_reason: _builtins.str = ...,
         no_leader_advice: _builtins.str = ...,
@@ -2735,39 +2874,11 @@ class ClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "quota_usage", b"quota_usage", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stack_prefix", b"stack_prefix", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "tolerates", b"tolerates", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
-
-@_typing.final
-class QuotaUsage(_message.Message):
-    """The total resources requested by the services under a quota."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    QUOTA_FIELD_NUMBER: _builtins.int
-    TASKS_FIELD_NUMBER: _builtins.int
-    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
-    tasks: _builtins.int
-    memory_bytes: _builtins.int
-    @_builtins.property
-    def quota(self) -> _specs_pb2.Quota: ...
-    def __init__(
-        self,
-        *,
-        quota: _specs_pb2.Quota | None = ...,
-        tasks: _builtins.int = ...,
-        memory_bytes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["memory_bytes", b"memory_bytes", "quota", b"quota", "tasks", b"tasks"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___QuotaUsage: _TypeAlias = QuotaUsage  # noqa: Y015
 
 @_typing.final
 class BackupRequest(_message.Message):

@@ -100,10 +100,20 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.RebalanceRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.RebalanceResponse.FromString,
                 _registered_method=True)
-        self.ShareNetwork = channel.unary_unary(
-                '/orch.v1.Control/ShareNetwork',
-                request_serializer=orch__proto_dot_control__pb2.ShareNetworkRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_control__pb2.UpdateResponse.FromString,
+        self.SetTeam = channel.unary_unary(
+                '/orch.v1.Control/SetTeam',
+                request_serializer=orch__proto_dot_control__pb2.SetTeamRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.TeamChange.FromString,
+                _registered_method=True)
+        self.ListTeams = channel.unary_unary(
+                '/orch.v1.Control/ListTeams',
+                request_serializer=orch__proto_dot_control__pb2.ListTeamsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ListTeamsResponse.FromString,
+                _registered_method=True)
+        self.RemoveTeam = channel.unary_unary(
+                '/orch.v1.Control/RemoveTeam',
+                request_serializer=orch__proto_dot_control__pb2.RemoveTeamRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.TeamChange.FromString,
                 _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/orch.v1.Control/Watch',
@@ -309,9 +319,22 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ShareNetwork(self, request, context):
-        """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that.
+    def SetTeam(self, request, context):
+        """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that.
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListTeams(self, request, context):
+        """A member of a team gets only that team.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveTeam(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -538,10 +561,20 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_control__pb2.RebalanceRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.RebalanceResponse.SerializeToString,
             ),
-            'ShareNetwork': grpc.unary_unary_rpc_method_handler(
-                    servicer.ShareNetwork,
-                    request_deserializer=orch__proto_dot_control__pb2.ShareNetworkRequest.FromString,
-                    response_serializer=orch__proto_dot_control__pb2.UpdateResponse.SerializeToString,
+            'SetTeam': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetTeam,
+                    request_deserializer=orch__proto_dot_control__pb2.SetTeamRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.TeamChange.SerializeToString,
+            ),
+            'ListTeams': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTeams,
+                    request_deserializer=orch__proto_dot_control__pb2.ListTeamsRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ListTeamsResponse.SerializeToString,
+            ),
+            'RemoveTeam': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveTeam,
+                    request_deserializer=orch__proto_dot_control__pb2.RemoveTeamRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.TeamChange.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -1021,7 +1054,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def ShareNetwork(request,
+    def SetTeam(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1034,9 +1067,63 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/ShareNetwork',
-            orch__proto_dot_control__pb2.ShareNetworkRequest.SerializeToString,
-            orch__proto_dot_control__pb2.UpdateResponse.FromString,
+            '/orch.v1.Control/SetTeam',
+            orch__proto_dot_control__pb2.SetTeamRequest.SerializeToString,
+            orch__proto_dot_control__pb2.TeamChange.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListTeams(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListTeams',
+            orch__proto_dot_control__pb2.ListTeamsRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ListTeamsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveTeam(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/RemoveTeam',
+            orch__proto_dot_control__pb2.RemoveTeamRequest.SerializeToString,
+            orch__proto_dot_control__pb2.TeamChange.FromString,
             options,
             channel_credentials,
             insecure,

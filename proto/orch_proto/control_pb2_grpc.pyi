@@ -55,8 +55,11 @@ class ControlStub:
     """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
     Rebalance: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]
     """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
-    ShareNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]
-    """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
+    SetTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]
+    """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
+    ListTeams: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]
+    """A member of a team gets only that team."""
+    RemoveTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
@@ -119,8 +122,11 @@ class ControlAsyncStub(ControlStub):
     """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
     Rebalance: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]  # type: ignore[assignment]
     """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
-    ShareNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]  # type: ignore[assignment]
-    """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
+    SetTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
+    """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
+    ListTeams: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]  # type: ignore[assignment]
+    """A member of a team gets only that team."""
+    RemoveTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
@@ -260,12 +266,27 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
 
     @_abc_1.abstractmethod
-    def ShareNetwork(
+    def SetTeam(
         self,
-        request: _control_pb2.ShareNetworkRequest,
+        request: _control_pb2.SetTeamRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.UpdateResponse, _abc.Awaitable[_control_pb2.UpdateResponse]]:
-        """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
+    ) -> _typing.Union[_control_pb2.TeamChange, _abc.Awaitable[_control_pb2.TeamChange]]:
+        """Creates a team, or replaces its allowance. Fails if a service or a running task would exceed that."""
+
+    @_abc_1.abstractmethod
+    def ListTeams(
+        self,
+        request: _control_pb2.ListTeamsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListTeamsResponse, _abc.Awaitable[_control_pb2.ListTeamsResponse]]:
+        """A member of a team gets only that team."""
+
+    @_abc_1.abstractmethod
+    def RemoveTeam(
+        self,
+        request: _control_pb2.RemoveTeamRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.TeamChange, _abc.Awaitable[_control_pb2.TeamChange]]: ...
 
     @_abc_1.abstractmethod
     def Watch(

@@ -1240,24 +1240,50 @@ class AssignedPolicy(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TeamsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _specs_pb2.Team: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _specs_pb2.Team | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     QUOTAS_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
+    TEAMS_FIELD_NUMBER: _builtins.int
     data_path_port: _builtins.int
     """The overlay's UDP port, which builds must not reach; 0 for the default."""
     @_builtins.property
-    def cluster(self) -> _specs_pb2.PolicyRules: ...
+    def cluster(self) -> _specs_pb2.PolicyRules:
+        """`cluster`, `node` and `quotas` are for nodes of 0.1.0, and empty once the state is converted."""
+
     @_builtins.property
     def node(self) -> _specs_pb2.PolicyRules: ...
     @_builtins.property
-    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Quota]:
-        """All quotas. The node holds the tasks and builds of each in one cgroup."""
-
+    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Quota]: ...
     @_builtins.property
     def ingress(self) -> Global___AssignedIngress:
         """Present if this node is one of those that serve routes."""
+
+    @_builtins.property
+    def teams(self) -> _containers.MessageMap[_builtins.str, _specs_pb2.Team]:
+        """All teams, by name."""
 
     def __init__(
         self,
@@ -1267,10 +1293,11 @@ class AssignedPolicy(_message.Message):
         data_path_port: _builtins.int = ...,
         quotas: _abc.Iterable[_specs_pb2.Quota] | None = ...,
         ingress: Global___AssignedIngress | None = ...,
+        teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "ingress", b"ingress", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "data_path_port", b"data_path_port", "ingress", b"ingress", "node", b"node", "quotas", b"quotas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "data_path_port", b"data_path_port", "ingress", b"ingress", "node", b"node", "quotas", b"quotas", "teams", b"teams"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1534,7 +1561,7 @@ class ServiceOnNetwork(_message.Message):
     virtual_ip6: _builtins.str
     """Empty for dnsrr, and on a network without IPv6."""
     guest: _builtins.bool
-    """The network is shared with the service's stack prefix. Other stacks resolve only the service's full name."""
+    """The network is shared with the service's team. Other stacks resolve only the service's full name."""
     carries_routes: _builtins.bool
     """Routes reach a task through this network, so the nodes that serve them need it."""
     @_builtins.property

@@ -800,10 +800,10 @@ class VolumePruneCall(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """Also remove named volumes."""
-    stack_prefix: _builtins.str
+    team: _builtins.str
     """Set by the manager for a limited user: other users' volumes are kept."""
     @_builtins.property
     def filter(self) -> Global___PruneFilter: ...
@@ -822,11 +822,11 @@ class VolumePruneCall(_message.Message):
         filter: Global___PruneFilter | None = ...,
         keep: _abc.Iterable[_builtins.str] | None = ...,
         only: _abc.Iterable[_builtins.str] | None = ...,
-        stack_prefix: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "filter", b"filter", "keep", b"keep", "only", b"only", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "filter", b"filter", "keep", b"keep", "only", b"only", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -916,13 +916,13 @@ class VolumeRemoveCall(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     IS_LOCAL_FIELD_NUMBER: _builtins.int
     NAMES_COPY_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     is_local: _builtins.bool
     """Set by the server: no manager knows of this removal."""
     names_copy: _builtins.bool
     """The user has named this node's copy, so it is deleted even if it is diverged or left behind."""
-    stack_prefix: _builtins.str
+    team: _builtins.str
     """Set by the manager for a limited user: the volume must be an anonymous one of theirs."""
     def __init__(
         self,
@@ -930,11 +930,11 @@ class VolumeRemoveCall(_message.Message):
         name: _builtins.str = ...,
         is_local: _builtins.bool = ...,
         names_copy: _builtins.bool = ...,
-        stack_prefix: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local", "name", b"name", "names_copy", b"names_copy", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local", "name", b"name", "names_copy", b"names_copy", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1376,7 +1376,7 @@ class DiskUsage(_message.Message):
     """The space that removing all inactive items would free."""
     @_builtins.property
     def item_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The size of each container by task ID, or of each volume by name. Empty for users with a stack prefix."""
+        """The size of each container by task ID, or of each volume by name. Empty for members of a team."""
 
     def __init__(
         self,
@@ -2840,7 +2840,7 @@ class RelayCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CLIENT_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     RESERVED_IMAGES_FIELD_NUMBER: _builtins.int
     COPY_OUT_FIELD_NUMBER: _builtins.int
     COPY_IN_FIELD_NUMBER: _builtins.int
@@ -2868,7 +2868,7 @@ class RelayCall(_message.Message):
     VOLUME_WRITE_FIELD_NUMBER: _builtins.int
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
-    stack_prefix: _builtins.str
+    team: _builtins.str
     """Set by the manager for the image calls of a limited user (orch_model/access/image_scope.py)."""
     @_builtins.property
     def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -2924,7 +2924,7 @@ class RelayCall(_message.Message):
         self,
         *,
         client: _builtins.str = ...,
-        stack_prefix: _builtins.str = ...,
+        team: _builtins.str = ...,
         reserved_images: _abc.Iterable[_builtins.str] | None = ...,
         copy_out: Global___CopyOutCall | None = ...,
         copy_in: Global___CopyInCall | None = ...,
@@ -2953,7 +2953,7 @@ class RelayCall(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "team", b"team", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "port_forward", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015

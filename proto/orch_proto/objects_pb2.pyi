@@ -415,13 +415,13 @@ class User(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     ADDED_BY_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: _builtins.str
     """"admin", "deploy" or "read" """
-    stack_prefix: _builtins.str
+    team: _builtins.str
     added_by: _builtins.str
     """Who issued the latest certificate: a user's name, or "local" for a manager's Unix socket."""
     @_builtins.property
@@ -431,13 +431,13 @@ class User(_message.Message):
         *,
         name: _builtins.str = ...,
         role: _builtins.str = ...,
-        stack_prefix: _builtins.str = ...,
+        team: _builtins.str = ...,
         added_by: _builtins.str = ...,
         certificates: _abc.Iterable[Global___UserCertificate] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "certificates", b"certificates", "name", b"name", "role", b"role", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "certificates", b"certificates", "name", b"name", "role", b"role", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -453,7 +453,7 @@ class PageSession(_message.Message):
     TOKEN_DIGEST_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
-    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
     ENDS_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     code_digest: _builtins.bytes
@@ -462,7 +462,7 @@ class PageSession(_message.Message):
     user: _builtins.str
     """A user's name, or "local:LOGIN" for a caller of a manager's Unix socket."""
     role: _builtins.str
-    stack_prefix: _builtins.str
+    team: _builtins.str
     serial: _builtins.str
     """The certificate that the session depends on. Empty for a local caller."""
     ends_at_unix_ms: _builtins.int
@@ -474,13 +474,13 @@ class PageSession(_message.Message):
         token_digest: _builtins.bytes = ...,
         user: _builtins.str = ...,
         role: _builtins.str = ...,
-        stack_prefix: _builtins.str = ...,
+        team: _builtins.str = ...,
         serial: _builtins.str = ...,
         ends_at_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code_digest", b"code_digest", "ends_at_unix_ms", b"ends_at_unix_ms", "role", b"role", "serial", b"serial", "stack_prefix", b"stack_prefix", "token_digest", b"token_digest", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code_digest", b"code_digest", "ends_at_unix_ms", b"ends_at_unix_ms", "role", b"role", "serial", b"serial", "team", b"team", "token_digest", b"token_digest", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -489,6 +489,27 @@ Global___PageSession: _TypeAlias = PageSession  # noqa: Y015
 @_typing.final
 class Cluster(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TeamsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _specs_pb2.Team: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _specs_pb2.Team | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
@@ -503,6 +524,7 @@ class Cluster(_message.Message):
     LOCAL_CA_PEM_FIELD_NUMBER: _builtins.int
     ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
+    TEAMS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unlock_key: _builtins.bytes
     """Set while autolock is on. Only `Control.GetUnlockKey` and `Control.UnlockKey` return it."""
@@ -532,6 +554,10 @@ class Cluster(_message.Message):
     def page_sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PageSession]:
         """Oldest first. No call returns their digests."""
 
+    @_builtins.property
+    def teams(self) -> _containers.MessageMap[_builtins.str, _specs_pb2.Team]:
+        """By name. Only `Control.ListTeams` returns these."""
+
     def __init__(
         self,
         *,
@@ -548,10 +574,11 @@ class Cluster(_message.Message):
         local_ca_pem: _builtins.bytes = ...,
         acme_thumbprint: _builtins.str = ...,
         fault: _builtins.str = ...,
+        teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -637,6 +664,7 @@ class NodeDescription(_message.Message):
     ROUTE_PROBLEM_FIELD_NUMBER: _builtins.int
     DEVICES_FIELD_NUMBER: _builtins.int
     DEVICE_PROBLEMS_FIELD_NUMBER: _builtins.int
+    DENIED_PRIVILEGES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -660,7 +688,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The privileges granted by the daemon's flags, such as "privileged", "device:/dev/fuse" or "bind:/srv"."""
+        """Only from nodes of 0.1.0: the privileges of `orchd --allow`."""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -680,6 +708,10 @@ class NodeDescription(_message.Message):
     def device_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why the node ignores some specifications or devices."""
 
+    @_builtins.property
+    def denied_privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The privileges that the node refuses to every task: `orchd --deny`."""
+
     def __init__(
         self,
         *,
@@ -698,10 +730,11 @@ class NodeDescription(_message.Message):
         route_problem: _builtins.str = ...,
         devices: _abc.Iterable[_types_pb2.Device] | None = ...,
         device_problems: _abc.Iterable[_builtins.str] | None = ...,
+        denied_privileges: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -847,7 +880,7 @@ class Node(_message.Message):
     def certificate(self) -> Global___NodeCertificate: ...
     @_builtins.property
     def image_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The image names that this worker is authorised to assign: repositories, and stack prefixes followed by "*"."""
+        """The image names that this worker is authorised to assign: repositories, and teams followed by "*"."""
 
     def __init__(
         self,
@@ -1012,6 +1045,7 @@ class Service(_message.Message):
     AUTOSCALE_FIELD_NUMBER: _builtins.int
     FIRST_OPEN_VERSION_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -1046,9 +1080,11 @@ class Service(_message.Message):
     unrouted_at_unix_ms: _builtins.int
     """When it lost its last route, while the requests to that may still be in flight. Otherwise 0."""
     first_open_version: _builtins.int
-    """No sharer joins a task of an earlier version, because the pod has gained privileges since."""
+    """Only in the state of 0.1.0."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    team: _builtins.str
+    """The team that owns it. Empty for the administrators."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1098,10 +1134,11 @@ class Service(_message.Message):
         autoscale: Global___AutoscaleStatus | None = ...,
         first_open_version: _builtins.int = ...,
         fault: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1287,6 +1324,7 @@ class Task(_message.Message):
     RUNS_FIELD_NUMBER: _builtins.int
     PARTNER_TASK_ID_FIELD_NUMBER: _builtins.int
     REPLACED_FOR_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     service_id: _builtins.str
@@ -1324,11 +1362,13 @@ class Task(_message.Message):
     stop_first_reason: _builtins.str
     """Why the slot's old task was stopped before this one ran, although the service asks for start-first."""
     owner_name: _builtins.str
-    """The name that quotas are matched against: the stack's, or the service's if it has no stack. Set only in assignments."""
+    """Only in assignments of 0.1.0."""
     partner_task_id: _builtins.str
     """In a pod: the task whose network namespace this one shares. It runs only while that task does."""
     replaced_for: _builtins.str
     """On the task that owns a pod: the name of the sharer for which the pod is being replaced."""
+    team: _builtins.str
+    """The team that owns it. Empty for the administrators."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1402,10 +1442,11 @@ class Task(_message.Message):
         runs: Global___EarlierRuns | None = ...,
         partner_task_id: _builtins.str = ...,
         replaced_for: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "handover_since_unix_ms", b"handover_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "owner_name", b"owner_name", "partner_task_id", b"partner_task_id", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015
@@ -1556,11 +1597,14 @@ class Stack(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    team: _builtins.str
+    """The team that owns it. Empty for the administrators."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1581,10 +1625,11 @@ class Stack(_message.Message):
         history: _abc.Iterable[Global___StackVersion] | None = ...,
         pending_delete: _builtins.bool = ...,
         fault: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1607,6 +1652,7 @@ class Network(_message.Message):
     FAULT_FIELD_NUMBER: _builtins.int
     SHARED_WITH_FIELD_NUMBER: _builtins.int
     FORMERLY_SHARED_WITH_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     vni: _builtins.int
     """VXLAN network identifier."""
@@ -1616,6 +1662,8 @@ class Network(_message.Message):
     """The cluster's VXLAN port, or 0 for the default."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    team: _builtins.str
+    """The team that owns it. Empty for the administrators."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1626,12 +1674,10 @@ class Network(_message.Message):
 
     @_builtins.property
     def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The stack prefixes whose users may attach services. They are not in the spec, so that a redeploy keeps them."""
+        """Only in the state of 0.1.0: the stack prefixes whose users may attach services, now or formerly."""
 
     @_builtins.property
-    def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Prefixes that were unshared while they had services here. The names of those services stay confined."""
-
+    def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1646,10 +1692,11 @@ class Network(_message.Message):
         fault: _builtins.str = ...,
         shared_with: _abc.Iterable[_builtins.str] | None = ...,
         formerly_shared_with: _abc.Iterable[_builtins.str] | None = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ipam", b"ipam", "meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "formerly_shared_with", b"formerly_shared_with", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "shared_with", b"shared_with", "spec", b"spec", "stack_id", b"stack_id", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "formerly_shared_with", b"formerly_shared_with", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "shared_with", b"shared_with", "spec", b"spec", "stack_id", b"stack_id", "team", b"team", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1665,8 +1712,11 @@ class Secret(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack_id: _builtins.str
+    team: _builtins.str
+    """The team that owns it. Empty for the administrators."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1678,10 +1728,11 @@ class Secret(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         spec: _specs_pb2.SecretSpec | None = ...,
         stack_id: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1696,9 +1747,12 @@ class Config(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack_id: _builtins.str
     content_digest: _builtins.str
+    team: _builtins.str
+    """The team that owns it. Empty for the administrators."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1711,10 +1765,11 @@ class Config(_message.Message):
         spec: _specs_pb2.ConfigSpec | None = ...,
         stack_id: _builtins.str = ...,
         content_digest: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1728,8 +1783,11 @@ class Volume(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack_id: _builtins.str
+    team: _builtins.str
+    """The team that owns it. Empty for the administrators."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1741,10 +1799,11 @@ class Volume(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         spec: _specs_pb2.VolumeSpec | None = ...,
         stack_id: _builtins.str = ...,
+        team: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

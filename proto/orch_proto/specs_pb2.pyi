@@ -156,8 +156,93 @@ class NetworkDefaults(_message.Message):
 Global___NetworkDefaults: _TypeAlias = NetworkDefaults  # noqa: Y015
 
 @_typing.final
+class Team(_message.Message):
+    """What the services of a team may use, whoever deploys them: its allowance. See docs/guides/teams.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    PRIVILEGES_FIELD_NUMBER: _builtins.int
+    DOMAINS_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
+    RESERVED_NAMES_FIELD_NUMBER: _builtins.int
+    RESERVED_IMAGES_FIELD_NUMBER: _builtins.int
+    FORMER_PREFIX_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    tasks: _builtins.int
+    """The quota. An absent limit means unlimited."""
+    memory_bytes: _builtins.int
+    former_prefix: _builtins.str
+    """The stack prefix of 0.1.0 that has become this team, such as "shop-". Certificates and sockets still state it."""
+    @_builtins.property
+    def privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Such as "gpus". A directory is "bind:/PATH" or "bind-ro:/PATH"."""
+
+    @_builtins.property
+    def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Each is a host, or "*.example.com" for all names below example.com."""
+
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortRange]:
+        """If empty, the team may publish the unprivileged ports that no other team lists."""
+
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of other owners' networks that its services may join."""
+
+    @_builtins.property
+    def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Placement constraints for all its tasks and builds."""
+
+    @_builtins.property
+    def reserved_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The manager sets the following fields, and ignores them in a request.
+
+        Names that look like the team's, but stay with the administrators. One that ends with "*" stands for all names
+        that start with the rest.
+        """
+
+    @_builtins.property
+    def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The same for the repositories of images."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        privileges: _abc.Iterable[_builtins.str] | None = ...,
+        domains: _abc.Iterable[_builtins.str] | None = ...,
+        ports: _abc.Iterable[Global___PortRange] | None = ...,
+        networks: _abc.Iterable[_builtins.str] | None = ...,
+        tasks: _builtins.int | None = ...,
+        memory_bytes: _builtins.int | None = ...,
+        constraints: _abc.Iterable[_builtins.str] | None = ...,
+        reserved_names: _abc.Iterable[_builtins.str] | None = ...,
+        reserved_images: _abc.Iterable[_builtins.str] | None = ...,
+        former_prefix: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_tasks", b"_tasks", "memory_bytes", b"memory_bytes", "tasks", b"tasks"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_tasks", b"_tasks", "constraints", b"constraints", "domains", b"domains", "former_prefix", b"former_prefix", "memory_bytes", b"memory_bytes", "name", b"name", "networks", b"networks", "ports", b"ports", "privileges", b"privileges", "reserved_images", b"reserved_images", "reserved_names", b"reserved_names", "tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__memory_bytes: _TypeAlias = _typing.Literal["memory_bytes"]  # noqa: Y015
+    _WhichOneofArgType__memory_bytes: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__tasks: _TypeAlias = _typing.Literal["tasks"]  # noqa: Y015
+    _WhichOneofArgType__tasks: _TypeAlias = _typing.Literal["_tasks", b"_tasks"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_bytes) -> _WhichOneofReturnType__memory_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tasks) -> _WhichOneofReturnType__tasks | None: ...
+
+Global___Team: _TypeAlias = Team  # noqa: Y015
+
+@_typing.final
 class Quota(_message.Message):
-    """Limits the total of all stacks whose names start with a prefix. An absent limit means unlimited."""
+    """Only in the state of 0.1.0: limits the total of all stacks whose names start with a prefix."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -289,15 +374,19 @@ class ClusterSpec(_message.Message):
     @_builtins.property
     def network(self) -> Global___NetworkDefaults: ...
     @_builtins.property
-    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]: ...
+    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]:
+        """only in the state of 0.1.0"""
+
     @_builtins.property
     def policy(self) -> Global___PolicyRules:
-        """The policy of all nodes."""
+        """Only in the state of 0.1.0: the policy of all nodes."""
 
     @_builtins.property
     def ingress(self) -> Global___IngressConfig: ...
     @_builtins.property
-    def domain_grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___DomainGrant]: ...
+    def domain_grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___DomainGrant]:
+        """only in the state of 0.1.0"""
+
     def __init__(
         self,
         *,
@@ -322,7 +411,7 @@ Global___ClusterSpec: _TypeAlias = ClusterSpec  # noqa: Y015
 
 @_typing.final
 class DomainGrant(_message.Message):
-    """Lets users with a stack prefix route a domain in the stacks that have `prefix`."""
+    """Only in the state of 0.1.0: lets users with a stack prefix route a domain in the stacks that have `prefix`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -359,7 +448,7 @@ class NodeSpec(_message.Message):
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
     def policy(self) -> Global___PolicyRules:
-        """This node's exceptions to the cluster's policy."""
+        """Only in the state of 0.1.0: this node's exceptions to the cluster's policy."""
 
     def __init__(
         self,
@@ -690,9 +779,7 @@ class TaskSpec(_message.Message):
 
     @_builtins.property
     def grants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The privileges that this spec has because an administrator wrote it. The manager sets them, and ignores those in a
-        request.
-        """
+        """Only in the state of 0.1.0, and for its nodes: the privileges that an administrator has given this spec."""
 
     def __init__(
         self,

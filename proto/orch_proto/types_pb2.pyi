@@ -1130,6 +1130,7 @@ class Placement(_message.Message):
     IMAGE_ARCHITECTURE_FIELD_NUMBER: _builtins.int
     IGNORE_VOLUME_LOCATION_FIELD_NUMBER: _builtins.int
     PLATFORMS_FROM_IMAGE_FIELD_NUMBER: _builtins.int
+    TEAM_CONSTRAINTS_FIELD_NUMBER: _builtins.int
     max_replicas_per_node: _builtins.int
     """0: no limit."""
     image_architecture: _builtins.str
@@ -1148,6 +1149,10 @@ class Placement(_message.Message):
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Platform]:
         """Empty: any."""
 
+    @_builtins.property
+    def team_constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The constraints of the service's team. The manager sets them, and ignores those in a request."""
+
     def __init__(
         self,
         *,
@@ -1158,10 +1163,11 @@ class Placement(_message.Message):
         image_architecture: _builtins.str = ...,
         ignore_volume_location: _builtins.bool = ...,
         platforms_from_image: _builtins.bool = ...,
+        team_constraints: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "platforms_from_image", b"platforms_from_image", "preferences", b"preferences"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "platforms_from_image", b"platforms_from_image", "preferences", b"preferences", "team_constraints", b"team_constraints"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

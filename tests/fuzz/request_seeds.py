@@ -122,7 +122,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/Rebalance": {"targets": ["shop"], "dry_run": True},
         "Control/PlanScale": {"scales": [{"service": "shop_web", "replicas": 2}]},
         "Control/PlanUpdate": {"kind": "OBJECT_KIND_SERVICE", "id": "shop_web", "restart": True},
-        "Control/ShareNetwork": {"network": "shop_net", "stack_prefix": "blog"},
+        "Control/ShareNetwork": {"network": "shop_net", "team": "blog"},
         "Control/SetLogin": {"login": {"registry": "127.0.0.1:9", "username": "ann", "password": "pw"}},
         "Control/AddDestination": {"url": "http://127.0.0.1:9/hook"},
         "Control/CallNodes": {"call": {"volume_list": {}}},

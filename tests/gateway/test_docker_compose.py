@@ -96,7 +96,7 @@ def test_project(playground: Playground) -> None:
     assert "site_" not in docker("volume", "ls").stdout + docker("network", "ls").stdout
 
 
-def test_user_with_a_stack_prefix(playground: Playground, tmp_path: Path) -> None:
+def test_user_with_a_team(playground: Playground, tmp_path: Path) -> None:
     """Compose replaces a limited user's container and keeps its anonymous volume. No name leaves the prefix."""
     docker = DockerCli(playground, plugins=("compose",))
     env = user_env(playground, tmp_path, "cora", "--role=deploy", "--stack-prefix=team")

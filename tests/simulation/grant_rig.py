@@ -15,7 +15,7 @@ from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from simulation.cluster import SimulatedCluster
 
 DEPLOYER = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY)
-LIMITED = Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop")
+LIMITED = Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, team="shop")
 SERVICE = types.OBJECT_KIND_SERVICE
 
 

@@ -63,7 +63,7 @@ class Routed(Cluster):
 
     async def traffic(self, prefix: str = "", name: str = "") -> list[RouteTraffic]:
         async def call() -> list[RouteTraffic]:
-            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, stack_prefix=prefix))
+            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=prefix))
             return list((await self.manager.control.ListTraffic(ListTrafficRequest(service=name), None)).routes)
 
         return await asyncio.create_task(call())

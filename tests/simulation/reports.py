@@ -18,7 +18,7 @@ from simulation.cluster import SimulatedCluster
 
 async def read(cluster: SimulatedCluster, prefix: str = "", **options: Any) -> list[ClusterEvent]:
     async def call() -> list[ClusterEvent]:
-        calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, stack_prefix=prefix))
+        calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=prefix))
         return [event async for event in cluster.manager.control._events.events(EventsRequest(**options))]
 
     return [event for event in await asyncio.create_task(call()) if event.action]

@@ -169,7 +169,7 @@ def test_a_removed_stack_keeps_the_secret_that_another_one_uses() -> None:
     """The other stack's next task could not start without it. The secret goes with its last user."""
 
     async def as_limited_user(cluster: SimulatedCluster, owner: StackSpec) -> None:
-        dave = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, stack_prefix="shop")
+        dave = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, team="shop")
         calling_as(dave, "Control/ApplyStack")
         with pytest.raises(FailedPrecondition, match="but a service outside your stacks still uses"):
             await cluster.manager.control.ApplyStack(ApplyStackRequest(spec=owner), None)

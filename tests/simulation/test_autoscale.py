@@ -98,7 +98,7 @@ class Loaded(Cluster):
 
     async def reasons(self, prefix: str = "") -> list[str]:
         async def call() -> list[str]:
-            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, stack_prefix=prefix))
+            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=prefix))
             return list((await self.manager.control.ListTraffic(ListTrafficRequest(), None)).autoscaling.values())
 
         return await asyncio.create_task(call())

@@ -9,8 +9,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
-
 from orch_manager.authorization.protection import NodePolicies, Protection
+
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import defaults

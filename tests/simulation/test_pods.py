@@ -8,8 +8,8 @@ import random
 from contextlib import suppress
 
 import pytest
-
 from orch_manager.authorization.protection import Protection
+
 from orch_manager.authorization.scope import check_again
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction

@@ -182,7 +182,7 @@ async def test_a_label_does_not_hide_a_volume(cluster: QuotaCluster) -> None:
     """A limited user's named volume counts, even if it has Docker's label for anonymous volumes."""
 
     async def create(name: str) -> None:
-        calling_as(Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop"), "Control/CallNodes")
+        calling_as(Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, team="shop"), "Control/CallNodes")
         request = CallNodesRequest()
         request.call.volume_create.name, request.call.volume_create.labels[ANONYMOUS_LABEL] = name, ""
         await cluster.manager.control.CallNodes(request, None)

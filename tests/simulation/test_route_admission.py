@@ -36,7 +36,7 @@ from simulation.virtual_time import LoopClock, run
 from unit.compose.loading import load
 
 ADMIN = Caller(CallerKind.LOCAL)
-SHOP, EVIL = (Caller(CallerKind.USER, name, user_role=UserRole.DEPLOY, stack_prefix=name) for name in ("shop", "evil"))
+SHOP, EVIL = (Caller(CallerKind.USER, name, user_role=UserRole.DEPLOY, team=name) for name in ("shop", "evil"))
 READER = Caller(CallerKind.USER, "rita", user_role=UserRole.READ)
 SERVICE = types.OBJECT_KIND_SERVICE
 DAY_S = 86_400
@@ -68,7 +68,7 @@ class World:
     async def call(self, method: str, request: Any, user: Caller = ADMIN) -> Any:
         calling_as(user, f"Control/{method}")
         try:
-            if user.stack_prefix:
+            if user.team:
                 StackScope(self.cluster.store)(user, f"Control/{method}", request)
             return await getattr(self.cluster.manager.control, method)(request, None)
         finally:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from orch_manager.control.sharing import share_network
 
 from followers import describe
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import StackScope
-from orch_manager.control.sharing import share_network
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import StackSpec
@@ -41,7 +41,7 @@ def shop(replicas: int = 1, address: str = "") -> StackSpec:
 
 
 async def share(cluster: Cluster, prefix: str, *, unshare: bool = False) -> list[str]:
-    request = control.ShareNetworkRequest(network=PUBLIC, stack_prefix=prefix, unshare=unshare)
+    request = control.ShareNetworkRequest(network=PUBLIC, team=prefix, unshare=unshare)
     return (await share_network(cluster.store, request))[1]
 
 

@@ -119,7 +119,7 @@ class FileCalls:
         if root.run:
             with suppress(LinkRefused):  # It has exited.
                 own = (await runtime.link.call(names.OP_HELPER_CGROUPS, {"id": root.run.task.id}))["paths"]
-        group = group_of(self._context.records.policy.quotas, root.task.owner_name)
+        group = group_of(self._context.records.policy.teams, root.task.team)
         return {"cgroups": own, "quota_cgroups": await runtime.helper_cgroups(group)}
 
 

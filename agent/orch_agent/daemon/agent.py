@@ -74,7 +74,6 @@ from orch_builder.callbacks.server import BuildCallbacks
 from orch_images import files
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
-from orch_model.access.node_policy import Policy
 from orch_model.builds.session import SOCKET_NAME
 from orch_model.templates.placeholders import NodeFacts
 from orch_network import limits as network_limits
@@ -202,7 +201,8 @@ class Agent:
             helper_cgroups=self._runtime.helper_cgroups,
             # A rootless node cannot create devices, or tell root's files from those of other users.
             cdi=CdiSpecifications(() if is_rootless else options.cdi_dirs),
-            policies=options.allow,
+            denied=options.deny,
+            is_userns_default=options.userns,
             daemon_dirs=(str(options.state_dir), str(options.run_dir)),
         )
         self._group = TaskGroup()
@@ -229,9 +229,9 @@ class Agent:
             host_gateway=membership.host,
             path=options.manager_socket.with_name(SOCKET_NAME),
             callback_socket=callback_socket,
-            policy=lambda: Policy.of(options.allow, self._records.policy.cluster, self._records.policy.node),
+            denied=options.deny,
             overlay_port=lambda: self._records.policy.data_path_port,
-            quota_group=lambda prefix: group_of(self._records.policy.quotas, prefix),
+            quota_group=lambda team: group_of(self._records.policy.teams, team),
         )
         self._collection = ImageGarbageCollector(
             membership.node_id,
@@ -279,7 +279,7 @@ class Agent:
             self._calls,
             self._relay,
             ContainerEventRecorder(options.state_dir),
-            self._preparer.policy,
+            lambda: self._records.policy.teams,
             self._group.create_task,
             self._assigned_objects,
         )
@@ -292,7 +292,7 @@ class Agent:
             describe=lambda: describe_node(
                 options.hostname,
                 data_path,
-                options.allow,
+                options.deny,
                 self._data_path.local_node.key,
                 options.generic_resources,
                 page_port=options.page.address.port if options.page.address else 0,

@@ -13,13 +13,13 @@ import grpc
 from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
+from orch_agent.local_control.scope import is_event_visible
 from orch_kernel.descriptors import memfd_create
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.version import VERSION
-from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -88,8 +88,10 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
     async def ContainerEvents(self, request: ObjectEventsRequest, context: _Context) -> AsyncIterator[ObjectEvent]:  # noqa: N802, ARG002
         """Streams the events of this node's containers."""
         if (member := self._node.member) is not None:
-            async for event in member.agent.local_view.events.history.read(request, current_call().caller.stack_prefix):
-                yield event
+            view = member.agent.local_view
+            async for event in view.events.history.read(request):
+                if is_event_visible(event, view.teams()):
+                    yield event
 
     async def InitCluster(self, request: daemon.InitClusterRequest, context: _Context) -> daemon.InitClusterResponse:  # noqa: N802, ARG002
         """Creates a single-manager cluster."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
+from orch_model.access.certificate_roles import CertificateRole
 from orch_model.cluster_settings import cluster_problems
 from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto import daemon_pb2 as daemon
@@ -15,7 +16,7 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
-from orch_rpc.certificates import CertificateRole, Subject, digest, new_authority, new_key, new_request
+from orch_rpc.certificates import Subject, digest, new_authority, new_key, new_request
 from orch_rpc.errors import InvalidArgument
 from orch_rpc.identity import Identity
 from orch_rpc.tokens import JoinToken, new_secret

@@ -27,11 +27,12 @@ from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import haproxy_command, network_command, proxy_command, wait_for_exit
 from orch_agent.local_control.event_history import EVENTS_FILE
 from orch_kernel import KernelError
+from orch_model.access.certificate_roles import CertificateRole
 from orch_network.limits import HAPROXY_PROCESS, NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_rpc.addresses import Address
-from orch_rpc.certificates import CertificateRole, cluster_of_root, is_issued_by
+from orch_rpc.certificates import cluster_of_root, is_issued_by
 from orch_rpc.channels import SESSION_OPTIONS, is_listening
 from orch_rpc.errors import Unavailable
 from orch_rpc.identity import Identity, IdentityStore

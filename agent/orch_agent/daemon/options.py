@@ -28,7 +28,7 @@ from orch_runtime.names import SCOPE_VARIABLE
 
 GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
 CDI_DIRS_VARIABLE = "ORCHD_CDI_DIRS"
-ALLOW_VARIABLE = "ORCHD_ALLOW"
+DENY_VARIABLE = "ORCHD_DENY"
 DOCKER_TLS_VARIABLE = "ORCHD_DOCKER_TLS"
 DOCKER_TLS_NAMES_VARIABLE = "ORCHD_DOCKER_TLS_NAMES"
 FORWARDING_VARIABLE = "ORCHD_FORWARDING"
@@ -50,8 +50,10 @@ class DaemonOptions:
     log_level: str
     #: The API socket of slirp4netns. Only a rootless node has one.
     slirp_socket: Path | None = None
-    #: The privileges that this node allows containers. See `orch_model.access.privileges`.
-    allow: tuple[str, ...] = ()
+    #: The privileges that this node refuses to all containers. See `orch_model.access.privileges`.
+    deny: tuple[str, ...] = ()
+    #: Whether tasks get a user namespace by default.
+    userns: bool = False
     generic_resources: tuple[GenericResource, ...] = ()
     cdi_dirs: tuple[str, ...] = ()
     image_gc: Watermarks | None = None
@@ -82,11 +84,11 @@ class DaemonOptions:
         return self.run_dir / "manager.sock"
 
 
-def _policy(rule: str) -> str:
+def _privilege(rule: str) -> str:
     reason = privileges.privilege_problem(rule)
     if reason:
         raise argparse.ArgumentTypeError(reason)
-    return rule
+    return privileges.normalize(rule)
 
 
 def _watermarks(text: str) -> Watermarks | None:
@@ -166,17 +168,17 @@ def _page_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> Pa
     return PageOptions(None if values["slirp_socket"] else address, url, files)
 
 
-def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
-    """Returns the policy rules in ``ORCHD_ALLOW``, which --allow extends.
+def denied_by_environment(environment: Mapping[str, str]) -> list[str]:
+    """Returns the privileges in ``ORCHD_DENY``, which --deny extends.
 
     Raises:
         SystemExit: a rule is not valid.
     """
-    rules = environment.get(ALLOW_VARIABLE, "").split()
+    rules = environment.get(DENY_VARIABLE, "").split()
     for rule in rules:
         if reason := privileges.privilege_problem(rule):
-            sys.exit(f"orchd: {ALLOW_VARIABLE}: {reason}")
-    return rules
+            sys.exit(f"orchd: {DENY_VARIABLE}: {reason}")
+    return list(map(privileges.normalize, rules))
 
 
 def read_options(arguments: list[str]) -> DaemonOptions:
@@ -211,18 +213,19 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         help="address to listen on when this node is a manager",
     )
     parser.add_argument(
-        "--allow",
+        "--deny",
         action="append",
-        default=allowed_by_environment(os.environ),
-        type=_policy,
-        metavar="POLICY",
-        help=f"allow containers a privilege: {privileges.KNOWN_PRIVILEGES}; may be repeated; adds to the "
-        f"space-separated list in {ALLOW_VARIABLE}",
+        default=denied_by_environment(os.environ),
+        type=_privilege,
+        metavar="PRIVILEGE",
+        help=f"refuse a privilege to all containers: {privileges.KNOWN_PRIVILEGES}; may be repeated; adds to the "
+        f"space-separated list in {DENY_VARIABLE}",
     )
+    parser.add_argument("--allow", action="append", help=argparse.SUPPRESS)
     parser.add_argument(
         "--userns",
         action="store_true",
-        help=f"give every task a user namespace by default; `userns: false` then needs {privileges.HOST_USERNS}; "
+        help=f"give every task a user namespace by default; `userns: false` is the privilege {privileges.HOST_USERNS}; "
         f"also set by {USERNS_VARIABLE}=true",
     )
     parser.add_argument(
@@ -272,8 +275,10 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     userns = os.environ.get(USERNS_VARIABLE) or "false"
     if userns not in ("true", "false"):
         parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
-    if values.pop("userns") or userns == "true":
-        values["allow"] = [*values["allow"], privileges.USERNS_DEFAULT]
+    values["userns"] |= userns == "true"
+    # An error would keep an upgraded node from starting.
+    if values.pop("allow") or os.environ.get("ORCHD_ALLOW"):
+        sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
     values["page"] = _page_options(parser, values)
     as_root = os.geteuid() == 0
     values["state_dir"] = values["state_dir"] or (

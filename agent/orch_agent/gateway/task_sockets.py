@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from orch_agent.errors import TaskFailure
 from orch_agent.gateway.activation import GatewayActivator
-from orch_model.access.task_access import is_api_socket, socket_access
+from orch_model.access.task_access import is_api_socket, task_access
 from orch_model.gateway_listeners import GatewayListener
 from orch_model.templates.placeholders import NodeFacts, expand, task_name
 from orch_proto.objects_pb2 import Task
@@ -37,10 +37,10 @@ class TaskSockets:
         Raises:
             TaskFailure: the socket cannot be created.
         """
-        if (access := socket_access(task.spec.container)) is None:
+        if (access := task_access(task)) is None:
             return
         directory = self._directory_of(task.id) / _DIRECTORY
-        listener = GatewayListener("task", task.id, task_name(task), access.role, access.stack_prefix)
+        listener = GatewayListener("task", task.id, task_name(task), access.role, access.team)
         try:
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)

@@ -51,7 +51,7 @@ def _features(data_path_address: str) -> list[str]:
 def describe_node(
     hostname: str,
     data_path_address: str,
-    policies: Iterable[str] = (),
+    denied: Iterable[str] = (),
     data_path_key: bytes = b"",
     generic_resources: Iterable[types.GenericResource] = (),
     *,
@@ -65,7 +65,7 @@ def describe_node(
     Args:
         hostname: the node's name.
         data_path_address: the address for overlay traffic. Empty if the node cannot carry any.
-        policies: the privileges that the node allows (`orch_model.access.privileges`).
+        denied: the privileges that the node refuses (`orch_model.access.privileges`).
         data_path_key: the public key for encrypted networks. Empty if the node cannot encrypt.
         generic_resources: the resources that the node offers besides CPU and memory.
         problems: the reasons why the node currently cannot start tasks.
@@ -91,7 +91,7 @@ def describe_node(
         ),
         data_path_address=data_path_address,
         problems=problems,
-        policies=sorted(policies),
+        denied_privileges=sorted(denied),
         features=[*features, WIREGUARD] if data_path_key else features,
         data_path_key=data_path_key,
         routes=host_routes(),

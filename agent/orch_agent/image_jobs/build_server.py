@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from socket import SO_PEERCRED, SOL_SOCKET, socket
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_model.access import privileges
-from orch_model.access.node_policy import Policy
 from orch_model.builds.session import FailureFinder
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
@@ -38,9 +37,9 @@ class BuildServer:
         host_gateway: the address at which steps reach this node.
         path: the path to listen on.
         callback_socket: the socket of `BuildCallbacks`.
-        policy: returns the node's current policy.
+        denied: the privileges that the node refuses.
         overlay_port: returns the overlay's current UDP port, or 0 for the default.
-        quota_group: returns the quota group for the steps of a user with a stack prefix.
+        quota_group: returns the quota group for the steps of a team.
     """
 
     def __init__(
@@ -53,12 +52,12 @@ class BuildServer:
         host_gateway: str,
         path: Path,
         callback_socket: Path,
-        policy: Callable[[], Policy],
+        denied: Collection[str],
         overlay_port: Callable[[], int],
         quota_group: Callable[[str], str],
     ) -> None:
         self._workers = workers
-        self._policy = policy
+        self._denied = denied
         self._quota_group = quota_group
         self._overlay_port = overlay_port
         self._static_settings = {
@@ -71,13 +70,11 @@ class BuildServer:
         self._socket = path
 
     def _build_settings(self, *, for_admin: bool) -> dict[str, str]:
-        # A privileged step is not granted, because a deploy builds before it asks for a confirmation.
-        policy = self._policy().with_grants("", [privileges.HOST_NETWORK] if for_admin else [])
         return {
             **self._static_settings,
             "overlay_port": str(self._overlay_port() or defaults.DATA_PATH_PORT),
-            "allows_privileged": "yes" if policy.allows(privileges.PRIVILEGED) else "",
-            "allows_host_network": "yes" if policy.allows(privileges.HOST_NETWORK) else "",
+            "allows_privileged": "yes" if for_admin and privileges.PRIVILEGED not in self._denied else "",
+            "allows_host_network": "yes" if for_admin and privileges.HOST_NETWORK not in self._denied else "",
         }
 
     async def run(self) -> None:
@@ -103,7 +100,7 @@ class BuildServer:
     async def serve(self, client: ClientStream, scope: Mapping[str, str], *, for_admin: bool) -> None:
         """Forwards a build session between a relay and a build process."""
         settings = {**self._build_settings(for_admin=for_admin), **scope}
-        settings["quota_group"] = self._quota_group(scope["stack_prefix"])
+        settings["quota_group"] = self._quota_group(scope["team"])
         async with self._workers.worker(settings) as worker:
 
             async def forward_input() -> None:

@@ -87,7 +87,7 @@ def _is_refusal(error: BaseException | None) -> bool:
 
 
 def _parse_scope(request: dict[str, Any]) -> ImageScope:
-    return ImageScope(request.get("stack_prefix", ""), tuple(request.get("reserved_images", "").split()))
+    return ImageScope(request.get("team", ""), tuple(request.get("reserved_images", "").split()))
 
 
 def _message(error: Exception) -> str:

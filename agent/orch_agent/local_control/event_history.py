@@ -14,10 +14,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from google.protobuf.proto import parse_length_prefixed, serialize_length_prefixed
 
-from orch_model.access.stack_prefix import is_surely_owned
 from orch_proto import defaults
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
-from orch_proto.types_pb2 import OBJECT_KIND_IMAGE
 from orch_support import loggers
 from orch_support.state_files import replacing
 
@@ -84,15 +82,13 @@ class EventHistory:
                 log.warning("events.not_saved", file=str(self._path), why=str(error))
             self._saved_total = total
 
-    async def read(self, request: ObjectEventsRequest, stack_prefix: str) -> AsyncIterator[ObjectEvent]:
-        """Yields the requested events that a user with this prefix may see."""
+    async def read(self, request: ObjectEventsRequest) -> AsyncIterator[ObjectEvent]:
+        """Yields the requested events."""
         events = [event for event in self._events if event.time_unix_ns >= request.since_unix_ns]
         while True:
             seen = self._total
             for event in events:
-                # Every user may list all of a node's images.
-                if event.kind == OBJECT_KIND_IMAGE or is_surely_owned(stack_prefix, event.name, event.stack):
-                    yield event
+                yield event
             if seen == self._total and request.follow and not self._is_closed:
                 await self._added.wait()
             if seen == self._total or not request.follow:

@@ -78,7 +78,9 @@ class ContainerEventRecorder:
         is_running = new.state < types.TASK_STATE_COMPLETE
 
         def record(kind: types.ObjectKind.ValueType, action: str, subject: str, attributes: Mapping[str, str]) -> None:
-            event = ObjectEvent(kind=kind, action=action, id=subject, name=task.service_name, stack=stack_of(task))
+            event = ObjectEvent(
+                kind=kind, action=action, id=subject, name=task.service_name, stack=stack_of(task), team=task.team
+            )
             event.attributes.update({"container": container_id(task), **attributes})
             self.history.add(event)
 

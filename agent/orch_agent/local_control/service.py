@@ -15,12 +15,7 @@ from typing import Any, Final, NoReturn, cast
 import grpc.aio
 
 from orch_agent.local_control.relay import relay_locally
-from orch_agent.local_control.scope import (
-    hide_other_stacks,
-    require_admin_for_names,
-    require_confined,
-    require_unprotected,
-)
+from orch_agent.local_control.scope import hide_other_stacks
 from orch_agent.local_control.view import LOCAL_KINDS, LocalView, needs_manager, public_object
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
@@ -92,7 +87,6 @@ class LocalControlService:
         view, kind = self._view(request.node), request.call.WhichOneof("call") or ""
         if kind not in _NODE_CALLS:
             raise needs_manager(f"run {kind.replace('_', ' ')}")
-        require_admin_for_names(kind)
         if request.call.volume_create.options:
             raise needs_manager("create a volume with driver options")
         request.call.client = current_call().caller.share
@@ -101,7 +95,7 @@ class LocalControlService:
         result = await view.calls.handle(request.call)
         if kind == "volume_list" and not result.HasField("error"):
             result.volume_list.ClearField("removed")
-        hide_other_stacks(result, (controller.task for controller in view.controllers.values()))
+        hide_other_stacks(result, (controller.task for controller in view.controllers.values()), view.teams())
         answer = control.NodeResponse(node_id=view.node.id, node_hostname=view.node.description.hostname, result=result)
         return control.CallNodesResponse(answers=[answer])
 
@@ -139,11 +133,6 @@ class LocalControlService:
         call = start.task_call if start.task_call.WhichOneof("call") else RelayCall(exec=start.call)
         kind, task = call.WhichOneof("call") or "exec", controller.task
         current_call().action = task_action(start, task, view.node.description.hostname)
-        require_admin_for_names(kind)
-        for member in view.controllers.values():  # the ports of a pod are open to each of its members
-            if member is controller or (member.pod_owner.id == controller.pod_owner.id and not member.is_finished):
-                require_confined(member)
-                require_unprotected(member.task, (other.task for other in view.controllers.values()), view.policy())
         getattr(call, kind).task_id = task.id
         async with aclosing(relay_locally(view, call, requests)) as outputs:
             async for output in outputs:
@@ -156,7 +145,6 @@ class LocalControlService:
         start: control.SendToNodeStart = await _start_of(requests)
         if (kind := start.call.WhichOneof("call") or "") not in _NODE_RELAYS:
             raise needs_manager(f"run {kind.replace('_', ' ')}")
-        require_admin_for_names(kind)
         async with aclosing(relay_locally(self._view(start.node), start.call, requests)) as outputs:
             async for output in outputs:
                 yield output

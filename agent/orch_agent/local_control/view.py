@@ -12,7 +12,7 @@ from orch_agent.local_control.scope import is_visible
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
-from orch_model.access.node_policy import Policy
+from orch_model.access.teams import Teams
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
@@ -46,8 +46,8 @@ class LocalView:
     calls: NodeCallHandler
     relay: RelayServer
     events: ContainerEventRecorder
-    #: Returns the node's current policy.
-    policy: Callable[[], Policy]
+    #: Returns the teams, as the leader last sent them.
+    teams: Callable[[], Teams]
     #: Runs a coroutine until it ends or the agent stops.
     spawn: Callable[[Any], object]
     #: Returns the current assignments.
@@ -69,7 +69,7 @@ class LocalView:
         """Returns a visible object by ID, name or ID prefix. A slot name resolves to the slot's current task.
 
         Raises:
-            NotFound: the object is not on this node, or belongs to a stack outside the caller's prefix.
+            NotFound: the object is not on this node, or belongs to another owner.
             InvalidArgument: the reference is ambiguous.
         """
         what = f"cannot find '{reference}'"
@@ -79,7 +79,7 @@ class LocalView:
             found = current_tasks(reference, found)
         if not found:
             why = "it is not on this node"
-            why += ", or it is not part of your stacks" if current_call().caller.stack_prefix else ""
+            why += ", or it does not belong to your team" if current_call().caller.team else ""
             denial = Denial.SCOPE if best_matches(reference, items, _names_of) else None
             raise NotFound(what, why, "run the command on a manager", denial=denial)
         if len(found) > 1:

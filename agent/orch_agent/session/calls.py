@@ -26,11 +26,10 @@ from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.pull import describe, exposed_ports, resolve
 from orch_images.store import ImageStore
-from orch_model.access.stack_prefix import is_anonymous_within
 from orch_model.nodes import CALLS_AFTER_REMOVALS
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts
-from orch_model.volumes.anonymous import creator_key
+from orch_model.volumes.anonymous import creator_key, is_anonymous_of
 from orch_model.volumes.drivers import ANONYMOUS_LABEL
 from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
@@ -216,10 +215,10 @@ class NodeCallHandler:
                 result.volume_remove.SetInParent()
 
     def _check_owner(self, call: calls.VolumeRemoveCall) -> None:
-        if not (prefix := call.stack_prefix):
+        if not call.team:
             return
         with suppress(VolumeNotFound):  # the answer must not reveal another stack's volume
-            if is_anonymous_within(prefix, call.name, self._volumes.inspect(call.name).labels):
+            if is_anonymous_of(call.team, call.name, self._volumes.inspect(call.name).labels):
                 return
         raise VolumeNotFound(f"volume {call.name} is not among the anonymous volumes of your containers")
 
@@ -270,7 +269,7 @@ class NodeCallHandler:
 def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
     return (
         (call.all or ANONYMOUS_LABEL in volume.labels or bool(creator_key(volume.name)))
-        and (not call.stack_prefix or is_anonymous_within(call.stack_prefix, volume.name, volume.labels))
+        and (not call.team or is_anonymous_of(call.team, volume.name, volume.labels))
         and not volume.damage  # the lost labels might have excluded the volume from pruning
         and is_selected(call.filter, volume.labels, unix_ms(volume.created))
         and not any(fnmatchcase(volume.name, pattern) for pattern in call.keep)

@@ -146,7 +146,7 @@ class RelayServer:
         return self._image_slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
 
     async def _serve_call(self, call: calls.RelayCall, client: ClientStream) -> None:
-        scope = {"stack_prefix": call.stack_prefix, "reserved_images": " ".join(call.reserved_images)}
+        scope = {"team": call.team, "reserved_images": " ".join(call.reserved_images)}
         match call.WhichOneof("call"):
             case "logs":
                 await self._serve_logs(call.logs, client)

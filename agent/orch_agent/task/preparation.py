@@ -30,7 +30,7 @@ from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup import files, mounts, process, userns
 from orch_agent.task.setup.apparmor import AppArmor
-from orch_agent.task.setup.binds import BindSource
+from orch_agent.task.setup.binds import BindSource, NodePolicy
 from orch_agent.task.setup.container_config import container_config, log_options, stop_signal, user_of
 from orch_agent.task.setup.devices import apply_devices
 from orch_agent.task.setup.files import write_init_files
@@ -39,7 +39,6 @@ from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo
-from orch_model.access.node_policy import Policy
 from orch_model.access.paths import path_problems
 from orch_model.images.image_mounts import image_mounts, mounted_image
 from orch_model.services.modes import is_standalone
@@ -101,7 +100,8 @@ class TaskPreparer:
         host_gateway: the address that replaces ``host-gateway``.
         helper_cgroups: returns the cgroups in which a process's memory is charged to a quota group.
         cdi: describes the node's devices.
-        policies: the privileges that this node allows.
+        denied: the privileges that this node refuses.
+        is_userns_default: whether tasks get a user namespace by default.
         daemon_dirs: the directories that hold the daemon's state, keys and sockets.
     """
 
@@ -123,7 +123,8 @@ class TaskPreparer:
         host_gateway: str,
         helper_cgroups: Callable[[str], Awaitable[list[str]]],
         cdi: CdiSpecifications | None = None,
-        policies: Collection[str] = (),
+        denied: Collection[str] = (),
+        is_userns_default: bool = False,
         daemon_dirs: Collection[str] = (),
     ) -> None:
         self.node = node
@@ -142,7 +143,8 @@ class TaskPreparer:
         self._helper_cgroups = helper_cgroups
         self._apparmor = AppArmor()
         self.cdi = cdi or CdiSpecifications(())
-        self._policies = policies
+        self._denied = denied
+        self._is_userns_default = is_userns_default
         self._daemon_dirs = daemon_dirs
 
     def log_path(self, key: str) -> Path:
@@ -265,7 +267,7 @@ class TaskPreparer:
         return await mounts.mount_volumes(task, layers, node=self.node(), points=self._mount_points, cgroups=cgroups)
 
     def _quota_group(self, task: objects.Task) -> str:
-        return group_of(self._records.policy.quotas, task.owner_name)
+        return group_of(self._records.policy.teams, task.team)
 
     async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
         """Mounts a file system of size `storage_opt.size` for the writable layer, which has the target "/".
@@ -294,13 +296,9 @@ class TaskPreparer:
             upper = self._mount_points.layer_point(container_key(task)) / upper.name
         return upper, self._images.store.lower_dirs(image := self._images.resolve(task)), image.id
 
-    def policy(self) -> Policy:
-        """Returns this node's current policy."""
-        rules = self._records.policy
-        return Policy.of(self._policies, rules.cluster, rules.node)
-
     def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
-        return check_policy(task, self.policy(), self.node(), self._daemon_dirs)
+        policy = NodePolicy(self._denied, self._records.policy.teams, self._daemon_dirs)
+        return check_policy(task, policy, self.node())
 
     async def _keep(self, task: objects.Task, image: ImageInfo) -> None:
         if (key := container_key(task)) not in self._containers.records:
@@ -323,14 +321,20 @@ class TaskPreparer:
             secrets=dependencies.secrets,
             configs=dependencies.configs,
         )
-        quotas = self._records.policy.quotas
         oci_mounts = mounts.build_mounts(
-            task, image, lower, node=self.node(), volumes=self._volumes, mounted=mounted, binds=sources, quotas=quotas
+            task,
+            image,
+            lower,
+            node=self.node(),
+            volumes=self._volumes,
+            mounted=mounted,
+            binds=sources,
+            has_quota=bool(self._quota_group(task)),
         )
         upper, work = self._snapshots.prepare(container_key(task), mounted.get("/"))
         if not any(Path(upper).iterdir()):
             write_init_files(upper, lower)
-        if shift := userns.id_shift(task, self._policies):
+        if shift := userns.id_shift(task, by_default=self._is_userns_default):
             userns.shift_files((bind.source for bind in binds), shift)
             userns.idmap_mounts(oci_mounts, [mounted[mount.target] for mount in image_mounts(task.spec.container)])
         self.log_path(container_key(task)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)

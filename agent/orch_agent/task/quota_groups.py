@@ -1,22 +1,20 @@
-"""Maps quotas to the runtime's groups. The prefixes that cover one name extend each other, so their groups nest."""
+"""Maps the quotas of teams to the runtime's groups."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from orch_model.access.stack_prefix import prefix_covers
-from orch_proto.specs_pb2 import Quota
+from orch_model.access.teams import Teams, has_quota
 from orch_runtime.names import GROUP_PREFIX
 
 
-def group_of(quotas: Sequence[Quota], name: str) -> str:
-    """Returns the group for a stack's name or a user's prefix, or "" if no quota covers it."""
-    covering = sorted(quota.prefix for quota in quotas if prefix_covers(quota.prefix, name))
-    return "/".join(GROUP_PREFIX + prefix for prefix in covering)
+def group_of(teams: Teams, owner: str) -> str:
+    """Returns the group for an owner's tasks and builds, or "" if it has no quota."""
+    team = teams.get(owner)
+    if team is None or not has_quota(team):
+        return ""
+    return GROUP_PREFIX + (team.former_prefix or team.name)  # tasks of 0.1.0 may still run in the group
 
 
-def group_limits(quotas: Sequence[Quota]) -> dict[str, int]:
-    """Returns the memory limit of each quota's group in bytes, or -1 if it has none."""
-    return {
-        group_of(quotas, quota.prefix): quota.memory_bytes if quota.HasField("memory_bytes") else -1 for quota in quotas
-    }
+def group_limits(teams: Teams) -> dict[str, int]:
+    """Returns the memory limit of each group in bytes, or -1 if it has none."""
+    limited = filter(has_quota, teams.values())
+    return {group_of(teams, team.name): team.memory_bytes if team.HasField("memory_bytes") else -1 for team in limited}

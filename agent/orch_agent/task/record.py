@@ -56,8 +56,7 @@ class TaskRecords:
         except FileNotFoundError:
             pass
         except (OSError, DecodeError):
-            report_damage(self._policy_file, "bind mounts are denied until a leader sends the policy")
-            self.policy.cluster.deny.append("bind:/")
+            report_damage(self._policy_file, "teams have no privileges until a leader sends their allowances")
 
     def set_policy(self, policy: AssignedPolicy) -> None:
         """Applies and stores new policy rules."""

@@ -114,7 +114,7 @@ class Worker:
         if delta is None:
             return
         if received.HasField("policy"):
-            quotas_changed = received.policy.quotas != self._records.policy.quotas
+            quotas_changed = group_limits(received.policy.teams) != group_limits(self._records.policy.teams)
             self._records.set_policy(received.policy)
             if quotas_changed:
                 self._group.create_task(self._send_quotas())
@@ -379,7 +379,7 @@ class Worker:
 
     async def _send_quotas(self) -> None:
         try:
-            await self._context.runtime.set_quota_groups(group_limits(self._records.policy.quotas))
+            await self._context.runtime.set_quota_groups(group_limits(self._records.policy.teams))
         except LinkRefused as error:
             log.warning("quota.limit_failed", why=str(error))
         except LinkLost:

@@ -111,7 +111,7 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
     if security == "insecure" and not job.run.may_be_insecure:
         raise fail(
             "RUN --security=insecure is not allowed by default; build with --allow security.insecure, on a "
-            "node whose policy allows privileged, as a user without a stack prefix"
+            "node that does not deny privileged, as an administrator"
         ) from NotPermitted()
     return security == "insecure"
 
@@ -188,7 +188,7 @@ class _Mounter:
                 source = _bind_source(*bind, self.directory, read_only=spec.read_only)
                 return StepMount(spec.target, source, spec.read_only)
             case "cache":
-                if prefix := self.job.store.scope.prefix:
+                if prefix := self.job.store.scope.team:
                     spec = replace(spec, id=f"{prefix}\0{spec.id}")
                 directory = self.exit_stack.enter_context(
                     self.job.caches.use(spec, lambda target: self._fill(spec, target), self.job.stop)

@@ -212,8 +212,8 @@ class _StageBuild:
         if epoch_s is not None:
             record["epoch"] = epoch_s
         # Secrets, proxies and cache mounts affect a layer's content but are not part of its cache key.
-        if store.scope.prefix:
-            record["scope"] = store.scope.prefix
+        if store.scope.team:
+            record["scope"] = store.scope.team
         key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
         used_ns = next(self._job.uses_ns)
         skip_cache = self._job.no_cache or self._stage.name in self._job.no_cache_stages

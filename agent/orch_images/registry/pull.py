@@ -181,8 +181,8 @@ def _choose(client: RegistryClient, named: FetchedManifest, platform: str) -> _C
 
 
 def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
-    """Returns the reference to pull. Users with a stack prefix pull by digest, so they cannot move shared tags."""
-    return resolve(name, login=login) if store.scope.prefix else name
+    """Returns the reference to pull. Members of a team pull by digest, so they cannot move shared tags."""
+    return resolve(name, login=login) if store.scope.team else name
 
 
 def _names(requested: Reference, named: FetchedManifest) -> tuple[Reference, ...]:

@@ -259,7 +259,7 @@ def _task_keys(endpoint: Endpoint, own: Sequence[str]) -> set[str | bytes]:
 def guest_names(service: Service, suffix: str) -> frozenset[str]:
     """Returns the names by which other stacks resolve a guest. ``suffix`` is a dot and the network's name.
 
-    They derive from the service's name, which its owner's stack prefix covers. None of them can be a public host name:
+    They derive from the service's name, which is one of its team's. None of them can be a public host name:
     it is a single label, or it has an underscore.
     """
     name = service.name.lower()

@@ -190,7 +190,7 @@ def _run_inspect(arguments: argparse.Namespace) -> int:
             {
                 "User": identity.name,
                 "Role": identity.role.removeprefix("orch-user-"),
-                "StackPrefix": identity.facts.subject.stack_prefix,
+                "Team": identity.facts.subject.team,
                 "Cluster": identity.cluster_id,
                 "Expires": format_time(identity.facts.not_after_unix_ms),
             }

@@ -9,12 +9,11 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
 from orch_cli.connection import apply_to_references, connect
-from orch_cli.errors import EXIT_OK, UsageError, note, warn
+from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs, parse_time
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_time
-from orch_model.access.stack_prefix import covered_stacks
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION, asks_for_encryption
 from orch_proto import defaults
 from orch_proto.node_pb2 import PruneFilter
@@ -57,7 +56,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             "IPv6": str(network.spec.enable_ipv6).lower(),
             "Internal": str(network.spec.internal).lower(),
             "Attachable": str(network.spec.attachable).lower(),
-            "SharedWith": ",".join(network.shared_with),
+            "Team": network.team,
             "Labels": ",".join(f"{key}={value}" for key, value in sorted(network.spec.annotations.labels.items())),
             "CreatedAt": format_time(network.meta.created_at_unix_ms),
         }
@@ -205,31 +204,7 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-def _configure_share(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("network", metavar="NETWORK", help="name, ID or ID prefix")
-    parser.add_argument("prefix", metavar="PREFIX", help="stack prefix, as in orch cluster user add --stack-prefix")
-
-
-async def _run_share(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-        shared = await cluster.networks.share(arguments.network, arguments.prefix)
-    warn(*shared.warnings)
-    name = shared.value.spec.annotations.name
-    print(f"Stacks named {covered_stacks(arguments.prefix)} may attach to {name} and connect to every task on it.")
-    return EXIT_OK
-
-
-async def _run_unshare(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-        unshared = await cluster.networks.unshare(arguments.network, arguments.prefix)
-    warn(*unshared.warnings)
-    print(f"Network {unshared.value.spec.annotations.name} is no longer shared with {arguments.prefix}.")
-    return EXIT_OK
-
-
 LS: Final = CommandHandler(partial(add_list_options, no_trunc=True, filters=True), _run_ls)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
 PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
-SHARE: Final = CommandHandler(_configure_share, _run_share)
-UNSHARE: Final = CommandHandler(_configure_share, _run_unshare)

@@ -10,14 +10,7 @@ import orch
 from orch_cli.connection import apply_to_references, connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.options.nodes import (
-    AVAILABILITIES,
-    add_policy_flags,
-    apply_policy_flags,
-    has_policy_flags,
-    parse_availability,
-    warn_about_refused_services,
-)
+from orch_cli.options.nodes import AVAILABILITIES, parse_availability
 from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.objects import add_json_option, print_json
@@ -128,7 +121,6 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--label-add", action="append", default=[], metavar="NAME=VALUE", help="set a label")
     parser.add_argument("--label-rm", action="append", default=[], metavar="NAME", help="remove a label")
     parser.add_argument("--hostname", default="", metavar="NAME", help="rename the node; constraints use the new name")
-    add_policy_flags(parser)
     _add_force(parser)
 
 
@@ -140,16 +132,13 @@ def _add_force(parser: argparse.ArgumentParser) -> None:
 
 async def _run_update(arguments: argparse.Namespace) -> int:
     labels = parse_pairs(arguments.label_add, "label")
-    if not (
-        arguments.availability or labels or arguments.hostname or arguments.label_rm or has_policy_flags(arguments)
-    ):
+    if not (arguments.availability or labels or arguments.hostname or arguments.label_rm):
         raise UsageError("nothing to change", "no options were given", "see `orch node update --help`")
 
     def edit(spec: NodeSpec) -> None:
         if arguments.availability:
             spec.availability = parse_availability(arguments.availability)
         spec.annotations.name = arguments.hostname or spec.annotations.name
-        apply_policy_flags(arguments, spec.policy)
         spec.annotations.labels.update(labels)
         for name in arguments.label_rm:
             if name not in spec.annotations.labels:
@@ -162,8 +151,6 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         result = await cluster.nodes.edit(arguments.reference, edit, force=arguments.force)
-        if has_policy_flags(arguments):
-            await warn_about_refused_services(cluster)
     warn(*result.warnings)
     print(arguments.hostname or arguments.reference)
     return EXIT_OK

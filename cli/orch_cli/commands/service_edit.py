@@ -15,8 +15,8 @@ from orch_cli.options.values import set_default_monitor
 from orch_cli.output.plan import grant_lines
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_flags
-from orch_model.access.grants import amounts_to_root
-from orch_model.access.node_policy import DEFAULT_RULES
+from orch_model.access.privileges import required_by_container
+from orch_model.access.risks import ORDINARY_PRIVILEGES, amounts_to_root
 from orch_proto.control_pb2 import Grant
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -71,7 +71,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     if arguments.rollback and (given_flags(arguments) or arguments.force or arguments.no_healthcheck):
         raise UsageError("--rollback cannot be combined with other changes", "", "roll back first, then update")
     async with connect(arguments, waiter.on_notice) as cluster:
-        before = (await cluster.services.get(arguments.reference)).spec.task.grants
+        before = required_by_container((await cluster.services.get(arguments.reference)).spec.task.container)
         if arguments.rollback:
             updated = await cluster.services.rollback(arguments.reference, registry_auth=arguments.with_registry_auth)
         else:
@@ -99,10 +99,14 @@ async def _apply_flags(
 
 
 def _print_grants(service: Service, before: Sequence[str]) -> None:
-    added = [item for item in service.spec.task.grants if item not in before and not DEFAULT_RULES.verdict(item)]
+    added = [
+        item
+        for item in required_by_container(service.spec.task.container)
+        if item not in (*before, *ORDINARY_PRIVILEGES)
+    ]
     name = service.spec.annotations.name
     grants = [Grant(service=name, privilege=item, amounts_to_root=amounts_to_root(item)) for item in added]
-    if grants:
+    if grants and not service.team:
         note("\n".join(["Granted:", *grant_lines(grants)]))
 
 

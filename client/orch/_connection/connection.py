@@ -45,7 +45,7 @@ class Connection:
         metadata: permits stale reads, or names the user to act as.
         on_notice: receives problems that do not end a call.
         local_socket: the path of the manager's socket, or an empty string if the manager is remote.
-        stack_prefix: that of the user, if it is known.
+        team: that of the user, if it is known.
     """
 
     def __init__(
@@ -55,13 +55,13 @@ class Connection:
         *,
         on_notice: NoticeHandler = log_notice,
         local_socket: str = "",
-        stack_prefix: str | None = None,
+        team: str | None = None,
     ) -> None:
         self._channel = cast("grpc.aio.Channel", _CallDefaults(channel, metadata))
         self._plain_channel, self._metadata = channel, metadata
         self.on_notice = on_notice
         self.local_socket = local_socket
-        self._stack_prefix = stack_prefix
+        self._team = team
         #: Whether the last list came from a full datastore. Only a change is worth a notice.
         self.is_datastore_full = False
 
@@ -74,12 +74,12 @@ class Connection:
         both = (*self._metadata, *metadata)
         return Connection(self._plain_channel, both, on_notice=self.on_notice, local_socket=self.local_socket)
 
-    async def stack_prefix(self) -> str:
-        """Returns the stack prefix that the user is limited to, or an empty string."""
-        if self._stack_prefix is None:
-            with rpc_errors("look up your stack prefix"):
-                self._stack_prefix = (await self.control.ClusterInfo(ClusterInfoRequest())).stack_prefix
-        return self._stack_prefix
+    async def team(self) -> str:
+        """Returns the user's team, or an empty string."""
+        if self._team is None:
+            with rpc_errors("look up your team"):
+                self._team = (await self.control.ClusterInfo(ClusterInfoRequest())).team
+        return self._team
 
     @cached_property
     def control(self) -> ControlAsyncStub:

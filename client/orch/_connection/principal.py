@@ -17,7 +17,7 @@ class Principal:
     #: What the user may do.
     role: UserRole
     #: Limits the user to the stacks with this prefix, unless it is empty.
-    stack_prefix: str = ""
+    team: str = ""
     #: Where the user connected from, for the audit log.
     address: str = field(default="", compare=False)
     #: The serial number of the user's certificate, in hexadecimal. Managers refuse calls once it is revoked.
@@ -26,4 +26,4 @@ class Principal:
 
 def acting_as(user: Principal | None) -> Metadata:
     """Returns the metadata for calls in a user's name. Only Unix sockets accept it."""
-    return act_as(user.name, user.role, user.stack_prefix, user.address, user.serial) if user else ()
+    return act_as(user.name, user.role, user.team, user.address, user.serial) if user else ()

@@ -47,7 +47,7 @@ def container_spec(
     Args:
         image: the image, which is pulled if no node has it.
         command: replaces the image's command, but not its entrypoint.
-        name: the container's name and DNS name. The default is random. With a stack prefix, use
+        name: the container's name and DNS name. The default is random. In a team, use
             `Containers.new_name`.
         env: environment variables.
 
@@ -63,7 +63,7 @@ def container_spec(
 class Containers:
     """Standalone containers, which belong to no service. `Tasks` reads their logs and runs commands in them.
 
-    A user who is limited to a stack prefix gets default names and a default network within it.
+    A member of a team gets default names and a default network of that team.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -71,7 +71,7 @@ class Containers:
 
     async def new_name(self) -> str:
         """Returns a random name that this user may give to a container."""
-        return random_name(await self._connection.stack_prefix())
+        return random_name(await self._connection.team())
 
     async def run(
         self,

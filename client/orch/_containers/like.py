@@ -20,7 +20,7 @@ def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
     spec, model = copy.deepcopy(overrides), service.spec.task
     task = spec.task
     task.standalone.like_service_id = service.id
-    # The stack's grants, quota and registry credentials apply.
+    # The stack's registry credentials apply.
     if stack := service.spec.annotations.labels.get(NAMESPACE_LABEL):
         spec.annotations.labels[NAMESPACE_LABEL] = stack
     task.container.CopyFrom(_container(model.container, overrides.task.container))

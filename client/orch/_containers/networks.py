@@ -10,7 +10,7 @@ from orch._containers.container import Container, watch_container
 from orch._networks import Networks
 from orch._services import Services
 from orch_docker.container_state import has_ended
-from orch_docker.networks import default_network_name
+from orch_model.access.teams import default_network_name
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -22,11 +22,11 @@ from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 async def resolve_network(connection: Connection, reference: str) -> str:
     """Returns a reference unchanged, unless it selects the default network, which is then created if necessary.
 
-    Users who are limited to a stack prefix have a default network of their own.
+    Each team has a default network of its own.
     """
     if reference != defaults.STANDALONE_NETWORK:
         return reference
-    name = default_network_name(await connection.stack_prefix())
+    name = default_network_name(await connection.team())
     with suppress(NotFound):
         await Networks(connection).get(name)
         return name

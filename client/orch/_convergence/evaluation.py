@@ -22,7 +22,7 @@ from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, Service, Task
-from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
+from orch_proto.types_pb2 import (
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
     TASK_STATE_RUNNING,

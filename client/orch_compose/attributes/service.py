@@ -58,7 +58,7 @@ BUILD: Final[Table] = {
     "shm_size": supported(),
     "ulimits": supported(Shape.PAIRS | Shape.NAMED, "one number or soft and hard; -1: unlimited", ULIMIT),
     "ssh": supported(LABELS, "default, or ID=PATH of an agent's socket or a private key, for RUN --mount=type=ssh"),
-    "privileged": supported(note="grants RUN --security=insecure, on nodes that allow it: `orchd --allow privileged`"),
+    "privileged": supported(note="permits RUN --security=insecure; only for administrators"),
     "entitlements": supported(Shape.LIST, "security.insecure is the same as privileged"),
 }
 

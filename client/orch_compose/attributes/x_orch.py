@@ -63,7 +63,9 @@ X_ORCH: Final[Table] = {
     "max_concurrent": supported(note="how many tasks of a replicated job run at a time; default: all"),
     "userns": supported(note="same as `userns`, for files shared with other Compose tools"),
     "docker_api": supported(note="read (default), deploy, admin: the role of a mounted `/var/run/docker.sock`"),
-    "docker_api_prefix": supported(note="limits that socket to the stacks with this prefix"),
+    "docker_api_prefix": supported(
+        note="in an administrator's stack, makes that socket act as the team with this name"
+    ),
     "stop_delay": supported(note="time between leaving the load balancer and the stop signal; never cut short"),
     "proxy_protocol": supported(note="v1, v2: passes the client address to tasks behind a published TCP port"),
     "disconnect_grace": supported(note="how long a node may be unreachable before its tasks are replaced"),

@@ -5,8 +5,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-#: The prefix of the subject alternative name that holds a user's stack prefix.
-STACK_PREFIX_URI: Final = "orch://stack-prefix/"
+#: The prefix of the subject alternative name that holds a user's team. It is spelled as in 0.1.0.
+TEAM_URI: Final = "orch://stack-prefix/"
 
 
 class CertificateRole(StrEnum):

@@ -1,10 +1,10 @@
-"""Which image names a deployer may assign. Managers and nodes apply the same rule."""
+"""Which image names a team may assign. Managers and nodes apply the same rule."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from orch_model.access.stack_prefix import covered_stacks, prefix_covers
+from orch_model.access.teams import ADMINISTRATORS, Teams, is_reserved, starts_with_team, team_names, team_with_name
 from orch_model.images.registries import DEFAULT_REGISTRY
 
 
@@ -28,33 +28,38 @@ def tagged_name(reference: str) -> str:
 class ImageScope:
     """The image names that a caller may assign.
 
-    A limited user owns names of the form `STACK_NAME`, which is also the default for images built from a stack file.
-    Matching on the prefix alone would be unsafe: `red` would cover `red-cache` and `red.example/web`, which other users
-    expect to pull from a registry.
+    A team has names of the form `STACK_NAME`, which is also the default for images built from a stack file.
+    Matching on the team's name alone is unsafe: `red` would cover `red-cache` and `red.example/web`, which other
+    users expect to pull from a registry.
     """
 
-    #: The caller's stack prefix; empty for a caller without limits.
-    prefix: str = ""
-    #: Repositories within the prefix that other stacks use, and the tags of services that the caller may not change.
+    #: The caller's team. Empty for an administrator.
+    team: str = ""
+    #: See `Team.reserved_images`.
     reserved: tuple[str, ...] = ()
 
     def refusal(self, reference: str) -> tuple[str, str, str] | None:
         """Returns what failed, why, and what to do if the caller may not assign a name; None if they may."""
-        what, name, stack = f"cannot name an image {reference}", repository_of(reference), self.prefix.rstrip("_")
-        is_pin = "@" in reference and any(entry.startswith(f"{name}:") for entry in self.reserved)
-        if is_pin or tagged_name(reference) in self.reserved:
-            why = "a service with privileges that only an admin may use depends on that image"
-            return what, why, "choose another name, or ask an admin"
-        if not self.prefix:
+        if not self.team:
             return None
+        what, name = f"cannot name an image {reference}", repository_of(reference)
         if "@" in reference:
             return what, "only a registry can assign a digest", "leave out the @ part"
-        if "/" in name or not prefix_covers(self.prefix, name) or "_" not in name[len(stack) :]:
-            why = f"other stacks could run it, and you are limited to stacks named {covered_stacks(self.prefix)}"
-            return what, why, f"use a name of the form STACK_NAME, such as {stack}{'a' * stack.endswith('-')}_web:1"
-        if name in self.reserved:
-            return what, "a service outside your stacks uses that image", "choose another name, or ask an admin"
+        if "/" in name or "_" not in name or not starts_with_team(name, self.team):
+            why = f"other stacks could run it, and team {self.team} has only the stacks {team_names(self.team)}"
+            return what, why, f"use a name of the form STACK_NAME, such as {self.team}_web:1"
+        if is_reserved(name, self.reserved):
+            return what, "that name is reserved for the administrators", "choose another name, or ask an admin"
         return None
 
 
 UNLIMITED = ImageScope()
+
+
+def image_owner(teams: Teams, reference: str) -> str:
+    """Returns who may assign the name of an image."""
+    name = repository_of(reference)
+    team = team_with_name(teams, name)
+    if team is None or ImageScope(team.name, tuple(team.reserved_images)).refusal(name):
+        return ADMINISTRATORS
+    return team.name

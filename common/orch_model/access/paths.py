@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from orch_model.access.grants import source_directory
 from orch_model.access.privileges import is_below, normal_path
+from orch_model.access.risks import source_directory
 from orch_model.services.container_settings import HOSTNAME, NAMESPACED_SYSCTL, tmpfs_option
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volumes.drivers import VOLUME_NAME, file_system_of, options_problem

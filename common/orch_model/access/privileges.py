@@ -1,4 +1,4 @@
-"""The privileges that a task needs from its node. `orch_model.access.node_policy` decides whether it gets them.
+"""The privileges that a task needs from its node. Its team's allowance and `orchd --deny` can withhold them.
 
 Requests and rules use the same words, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``,
 ``device:/dev/fuse``, ``bind:/srv`` and ``bind-ro:/proc``.
@@ -7,13 +7,13 @@ Requests and rules use the same words, such as ``privileged``, ``host-network``,
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from orch_model.access.task_access import API_ROLES, is_api_socket, socket_access
 from orch_model.devices import KIND, is_gpu
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS
-from orch_model.services.container_settings import capability_name
+from orch_model.services.container_settings import CAPABILITIES, capability_name
 from orch_model.volumes.drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
@@ -26,8 +26,6 @@ APPARMOR: Final = "apparmor"
 #: The default AppArmor profile. Naming it is not a privilege.
 APPARMOR_PROFILE: Final = "orch-default"
 HOST_USERNS: Final = "host-userns"
-#: Reported with the policies of a node that runs with ``--userns``. Other nodes always allow `HOST_USERNS`.
-USERNS_DEFAULT: Final = "userns-default"
 DEVICE_RULES: Final = "device-rules"
 GPUS: Final = "gpus"
 #: The devices of one CDI kind other than GPUs.
@@ -37,7 +35,7 @@ DEVICE: Final = "device:"
 BIND: Final = "bind:"
 BIND_READ_ONLY: Final = "bind-ro:"
 DOCKER_API: Final = "docker-api:"
-#: Deployers cannot use it, whatever the policy says.
+#: No team can have it.
 ADMIN_SOCKET: Final = f"{DOCKER_API}admin"
 NETWORK_VOLUMES: Final = "network-volumes"
 #: The privilege for each host namespace, by its field in NamespaceModes.
@@ -85,6 +83,8 @@ KNOWN_PRIVILEGES: Final = ", ".join(
         f"{BIND_READ_ONLY}/PATH",
     ]
 )
+#: The advice for a privilege that a node denies.
+HOW_TO_LIFT: Final = "leave that out, or remove the rule from the node's ORCHD_DENY or --deny and restart its orchd"
 #: Mount options that reach beyond the named device: to a second device, or to the whole node.
 _UNSAFE_DISK_OPTIONS: Final = (
     "device=", "journal_dev=", "journal_path=", "logdev=", "rtdev=", "errors=panic", "fatal_errors=panic",
@@ -165,15 +165,41 @@ def bind_privilege(source: str, *, read_only: bool) -> str:
 
 def privilege_problem(privilege: str) -> str:
     """Returns why `privilege` is not a valid privilege, or an empty string."""
-    if privilege in _PLAIN | HOST_TRAFFIC or (
-        privilege.startswith(CAPABILITY) and privilege.removeprefix(CAPABILITY) in _DANGEROUS_CAPABILITIES
-    ):
+    if privilege in _PLAIN:
+        return ""
+    if privilege.startswith(CAPABILITY) and privilege.removeprefix(CAPABILITY) in {*CAPABILITIES, "ALL"}:
         return ""
     if privilege.startswith(CDI) and KIND.fullmatch(kind := privilege.removeprefix(CDI)):
         return f"{privilege!r} is not a valid privilege; GPUs of all vendors need {GPUS}" if is_gpu(kind) else ""
-    if split_path(privilege)[1].startswith("/") and privilege.isprintable():
+    if split_path(privilege)[1].startswith("/") and privilege.isprintable() and "{{" not in privilege:
         return ""
     return f"{privilege!r} is not a valid privilege; known: {KNOWN_PRIVILEGES}"
+
+
+def covers(rule: str, privilege: str) -> bool:
+    """Returns whether a rule includes a privilege, as ``bind:/srv`` includes ``bind-ro:/srv/shop``."""
+    kind, directory = split_path(rule)
+    if not directory:
+        return rule == privilege or (rule == f"{CAPABILITY}ALL" and privilege.startswith(CAPABILITY))
+    requested, path = split_path(_writable(privilege) if kind == BIND else privilege)
+    return requested == kind and is_below(path, directory)
+
+
+def first_denied(denied: Collection[str], requested: Iterable[str]) -> str:
+    """Returns the first privilege that a node's ``--deny`` rules refuse, or an empty string.
+
+    A denied path can be neither read nor written. Nor can the directories above it be mounted, which would expose it.
+    """
+    for privilege in requested:
+        wanted = _writable(privilege)
+        if any(covers(rule, wanted) or covers(wanted, rule) for rule in map(_writable, denied)):
+            return privilege
+    return ""
+
+
+def _writable(privilege: str) -> str:
+    kind, path = split_path(privilege)
+    return BIND + path if kind == BIND_READ_ONLY else privilege
 
 
 def split_path(privilege: str) -> tuple[str, str]:
@@ -196,3 +222,8 @@ def normal_path(path: str) -> str:
 def is_below(path: str, directory: str) -> bool:
     """Returns whether a normalized path is `directory` or lies inside it."""
     return path == directory or path.startswith(directory if directory == "/" else f"{directory}/")
+
+
+def paths_overlap(first: str, second: str) -> bool:
+    """Returns whether one of two normalized paths is the other or lies inside it."""
+    return is_below(first, second) or is_below(second, first)

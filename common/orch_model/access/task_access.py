@@ -5,6 +5,7 @@ from __future__ import annotations
 import posixpath
 from typing import Final, NamedTuple
 
+from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Mount, MountType
 
@@ -19,8 +20,8 @@ class SocketAccess(NamedTuple):
     """What a task may do through its socket."""
 
     role: str
-    #: Limits the task to the stacks with this prefix, unless it is empty.
-    stack_prefix: str
+    #: The team that the task acts as. Empty for access to the whole cluster.
+    team: str
 
 
 def is_api_socket(mount: Mount) -> bool:
@@ -36,3 +37,13 @@ def socket_access(container: ContainerSpec) -> SocketAccess | None:
         container.docker_api or container.labels.get(ROLE_LABEL, "read"),
         container.docker_api_prefix or container.labels.get(PREFIX_LABEL, ""),
     )
+
+
+def task_access(task: Task) -> SocketAccess | None:
+    """Returns the permissions that a task gets. A team's task acts as that team, whatever it requests."""
+    requested = socket_access(task.spec.container)
+    if requested is None:
+        return None
+    team = task.team or requested.team
+    # Only a team can deploy without being an administrator. Stack files of 0.1.0 may still ask for that.
+    return SocketAccess("read" if requested.role == "deploy" and not team else requested.role, team)

@@ -94,7 +94,7 @@ _SERVICES: Final[Table] = {
         "delay_remainder_ns": REMAINDER,
     },
     "Placement": {
-        "constraints": Many(256, REFERENCE),
+        **fields(Many(256, REFERENCE), "constraints team_constraints"),
         "preferences": Many(16),
         "max_replicas_per_node": COUNT,
         "platforms": Many(256),
@@ -202,6 +202,16 @@ _OTHER_SPECS: Final[Table] = {
     "StackGrant": {"stack": NAME, "privileges": Many(256, PRIVILEGE)},
     "PolicyRules": {**fields(Many(1000, PATH), "allow deny"), "stack_grants": Many(1000)},
     "ClusterSpec": {"quotas": Many(1000), "domain_grants": Many(1000)},
+    "Team": {
+        **fields(NAME, "name former_prefix"),
+        "privileges": Many(256, PRIVILEGE),
+        **fields(Many(1000, NAME), "domains networks"),
+        "ports": Many(64),
+        "tasks": COUNT,
+        "memory_bytes": SIZE,
+        "constraints": Many(256, REFERENCE),
+        **fields(Many(10_000, REFERENCE), "reserved_names reserved_images"),
+    },
     "DomainGrant": {"domain": NAME, "prefix": WORD},
     "Quota": {"prefix": WORD, "tasks": COUNT, "memory_bytes": SIZE, "ports": Many(64)},
     "IngressConfig": {

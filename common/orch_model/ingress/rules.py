@@ -1,17 +1,16 @@
-"""What a service's routes, canary and idle time must satisfy, and which hosts a domain grant covers."""
+"""What a service's routes, canary and idle time must satisfy, and which hosts a team's domain covers."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 
-from orch_model.access.stack_prefix import prefix_covers
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
 from orch_model.services.autoscale import autoscale_problem
 from orch_model.services.canary import exclusive_volume
 from orch_model.services.port_checks import port_check_problem
 from orch_proto import defaults
-from orch_proto.specs_pb2 import DomainGrant, ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Route
 
 
@@ -89,8 +88,3 @@ def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 def domain_covers(domain: str, host: str) -> bool:
     """Returns whether a host is the domain, or is at any depth below a domain that starts with ``*.``."""
     return host.endswith(domain[1:]) if is_wildcard(domain) else host == domain
-
-
-def is_domain_granted(grants: Iterable[DomainGrant], owner: str, host: str) -> bool:
-    """Returns whether a stack, or a service outside any stack, has been granted a host."""
-    return any(prefix_covers(grant.prefix, owner) and domain_covers(grant.domain, host) for grant in grants)

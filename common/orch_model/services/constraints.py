@@ -13,7 +13,7 @@ from functools import lru_cache
 
 from orch_model.images.platforms import normal_architecture
 from orch_proto.objects_pb2 import Node
-from orch_proto.specs_pb2 import NodeRole
+from orch_proto.specs_pb2 import NodeRole, TaskSpec
 
 _SYNTAX = re.compile(r"(?P<key>[A-Za-z0-9_.\-/]+)\s*(?P<operator>==|!=)\s*+(?P<value>.+)")
 _VALUE = re.compile(r"^[A-Za-z0-9:\-_\s.*()?+\[\]\\^$|/]+$")
@@ -107,6 +107,11 @@ def parse(text: str) -> Constraint:
     if key == "node.role" and value.lower() not in ("manager", "worker"):
         raise ConstraintSyntaxError(f"'{text}': the role must be manager or worker")
     return Constraint(key, match["operator"] == "==", value)
+
+
+def constraints_of(task: TaskSpec) -> tuple[str, ...]:
+    """Returns all constraints that a task's node must satisfy: its service's and its team's."""
+    return (*task.placement.constraints, *task.placement.team_constraints)
 
 
 def first_violated(texts: tuple[str, ...], node: Node) -> str:

@@ -76,8 +76,7 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
             advice, command = "Bring back a node that has it, or build or load it and deploy again.", "orch image ls"
         return Finding("image", f"cannot get its image {image}", cause, advice, command)
     if status.state == types.TASK_STATE_REJECTED or not status.container.started_at_unix_ms:
-        command = "orch cluster policy" if status.reason == types.FAILURE_REASON_POLICY else ""
-        return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", command)
+        return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", "")
     if status.state == types.TASK_STATE_COMPLETE:
         summary = "keeps exiting" if is_repeated else "has exited"
         advice = "Keep the program in the foreground. If it is meant to end, set its restart condition to on-failure."
@@ -203,7 +202,7 @@ def _without_node(task: Task, cause: str) -> Finding:
     filters = {each.filter for each in task.refusals}
     if "quota" in filters:
         advice = "Use less, or ask an admin to raise the quota."
-        return Finding("quota", "is held back by a quota", cause, advice, "orch quota ls")
+        return Finding("quota", "is held back by a quota", cause, advice, "orch team ls")
     if "resource" in filters:
         advice = "Lower deploy.resources.reservations, run fewer replicas, or add a node."
         return Finding("placement", "has no room", cause, advice)

@@ -10,6 +10,7 @@ from typing import Final
 
 from orch_model.bounds.kinds import as_size
 from orch_model.job_runs import active_run
+from orch_model.services.constraints import constraints_of
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.pods import partner_of
@@ -302,7 +303,7 @@ class _Check:
             return Finding(
                 "placement",
                 "has no suitable node",
-                f"no active node meets its constraints: {', '.join(service.spec.task.placement.constraints)}",
+                f"no active node meets its constraints: {', '.join(constraints_of(service.spec.task))}",
                 "Change the constraints, or label or activate a node.",
                 "orch node ls",
                 caused_by=self._first_node_problem(each.node_id for each in self._tasks),

@@ -5,12 +5,13 @@ from __future__ import annotations
 import posixpath
 import re
 import zlib
+from collections.abc import Mapping
 from typing import Final
 
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 
-#: Names the stack or container that an anonymous volume was created for, if the volume can outlast its task.
-OWNER_LABEL: Final = "orch.owner"
+#: Names the team that an anonymous volume was created for, if the volume can outlast its task.
+TEAM_LABEL: Final = "orch.team"
 _NAME: Final = re.compile(ANONYMOUS_PREFIX + "([0-9a-z]{25})-[0-9a-f]{8}")
 
 
@@ -32,3 +33,8 @@ def anonymous_name(key: str, target: str) -> str:
 def creator_key(volume: str) -> str:
     """Returns the key of the container that created a volume, or "" if it is not anonymous."""
     return match[1] if (match := _NAME.fullmatch(volume)) else ""
+
+
+def is_anonymous_of(team: str, volume: str, labels: Mapping[str, str]) -> bool:
+    """Returns whether a volume is anonymous, and was created for a container of a team."""
+    return bool(creator_key(volume)) and labels.get(TEAM_LABEL) == team

@@ -26,7 +26,7 @@ REDACTED: Final = "(hidden)"
 ANONYMOUS_PREFIX: Final = "anon-"
 #: Starts the name of a volume with the files of a container that the cluster has forgotten.
 ORPHAN_PREFIX: Final = "orphan-"
-#: Nodes choose these names for the data of any stack, so a stack prefix that covers one does not own the volume.
+#: Nodes choose these names for the data of any stack, so no team has them.
 RESERVED_PREFIXES: Final = (ANONYMOUS_PREFIX, ORPHAN_PREFIX)
 #: The label of a volume that a user created without a name, as in Docker.
 ANONYMOUS_LABEL: Final = "com.docker.volume.anonymous"

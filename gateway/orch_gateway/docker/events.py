@@ -14,12 +14,13 @@ from aiohttp import web
 from orch import Cancelled, InvalidArgument, OrchError, OutcomeUnknown, Unavailable, UserRole
 from orch_docker.containers import swarm_labels
 from orch_docker.documents import Json
-from orch_docker.networks import BRIDGE, default_network_name
+from orch_docker.networks import BRIDGE
 from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.access.image_scope import repository_of
+from orch_model.access.teams import default_network_name
 from orch_model.enums import enum_word
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.control_pb2 import ObjectEvent
@@ -47,7 +48,7 @@ async def events(request: ApiRequest) -> web.StreamResponse:
     if not request.text("since") and not until_ns:
         since_ns = time.time_ns()
 
-    bridge = default_network_name(request.backend.principal.stack_prefix)
+    bridge = default_network_name(request.backend.principal.team)
 
     async def documents() -> AsyncGenerator[Json | None]:
         yield None

@@ -220,7 +220,7 @@ class Feeds:
     @asynccontextmanager
     async def shared(self, principal: Principal, client: Client) -> AsyncIterator[Feed]:
         """Yields the feed for a user. The first page starts it with `client`, and the last one stops it."""
-        key = (principal.role is UserRole.ADMIN, principal.stack_prefix)
+        key = (principal.role is UserRole.ADMIN, principal.team)
         if key not in self._feeds:
             feed = Feed(client)
             self._feeds[key] = feed, asyncio.create_task(feed.run())

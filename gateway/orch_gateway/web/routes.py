@@ -17,7 +17,7 @@ from orch_gateway.web.feed import Feeds
 async def _state(call: Call) -> AsyncGenerator[Json | str]:
     """Says who the user is, and then follows the cluster."""
     user = call.principal
-    yield {"user": {"name": user.name, "role": user.role, "prefix": user.stack_prefix}}
+    yield {"user": {"name": user.name, "role": user.role, "prefix": user.team}}
     async with aclosing(call.feed.updates()) as updates:
         async for update in updates:
             yield update

@@ -39,10 +39,10 @@ class Sessions:
         if status.reason:
             raise Unauthenticated("you are signed out", status.reason)
         session = status.session
-        user = Principal(session.user, UserRole(session.role), session.stack_prefix, address, session.serial)
+        user = Principal(session.user, UserRole(session.role), session.team, address, session.serial)
         if self._has_certificate:
             return Viewer(user, self._client.for_page(), self._client.for_page())
-        feed = replace(user, name=f"page:{user.stack_prefix}", address="", serial="")
+        feed = replace(user, name=f"page:{user.team}", address="", serial="")
         return Viewer(user, self._client.for_page(user), self._client.for_page(feed))
 
     @contextmanager

@@ -27,6 +27,8 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
     if spec == current:
         return spec
     new, old, result = _canonical(spec), _canonical(current), copy_spec(spec)
+    for placement in (new.task.placement, old.task.placement):
+        placement.ClearField("team_constraints")  # admission sets them afterwards
     if new.task.container.image_digest == old.task.container.image_digest:
         for placement in (new.task.placement, old.task.placement):
             if placement.platforms_from_image:

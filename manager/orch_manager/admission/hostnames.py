@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from orch_manager.store.tables import StoreReader
 from orch_model.ids import ID_LENGTH
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import mention, most_tasks
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.objects_pb2 import Node, Task
@@ -55,7 +55,7 @@ def sample_task(spec: ServiceSpec) -> Task:
 
 def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
     task = sample_task(spec)
-    constraints = tuple(spec.task.placement.constraints)
+    constraints = constraints_of(spec.task)
     template, first = spec.task.container.hostname, ""
     for node in reader.all(Node) if ".Node" in template else ():
         if not first_violated(constraints, node):

@@ -8,11 +8,10 @@ from orch_manager.admission.ports import ROUTE_PORTS, blocking_programs, has_rou
 from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state import task_states
-from orch_manager.state.routes import ingress_nodes, owner_of
+from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import prefix_covers
 from orch_model.ingress.syntax import route_name
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import mention
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Node, Service
@@ -47,9 +46,7 @@ def check_route_nodes(
             if name in specs and not adds_route:
                 reason = f"{mention(spec)}: port {port}/tcp serves the cluster's routes"
                 raise FailedPrecondition(what, reason, "publish another port, or use a service with a route")
-            is_named = name in specs or prefix_covers(
-                current_call().caller.stack_prefix, owner_of(reader, stored[name]).name
-            )
+            is_named = name in specs or current_call().caller.may_see(stored[name].team)
             reason = f"routes need port {port}/tcp, which {mention(spec) if is_named else 'another stack'} publishes"
             raise FailedPrecondition(
                 what, reason, "remove that port or its owner, in this deploy (--prune) or before it"
@@ -60,7 +57,7 @@ def check_route_nodes(
 def _blocks_proxy(spec: ServiceSpec, port: PortConfig, nodes: Iterable[Node]) -> bool:
     if not is_route_port(port) or spec.standalone_state == task_states.SHUTDOWN:
         return False
-    constraints = tuple(spec.task.placement.constraints)
+    constraints = constraints_of(spec.task)
     return port.mode != PUBLISH_MODE_HOST or not all(first_violated(constraints, node) for node in nodes)
 
 

@@ -1,27 +1,24 @@
-"""Admits routes and grants of domains. Only what a request adds is checked, so that what runs can be deployed again."""
+"""Admits routes. Only what a request adds is checked, so that what runs can be deployed again."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import combinations
 
 from orch_manager.admission.route_nodes import check_route_nodes
 from orch_manager.state.own_certificates import read_own_certificate
-from orch_manager.state.routes import Claim, Claims, Owner, owner_of
+from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
-from orch_model.ingress.rules import domain_covers, is_domain_granted
-from orch_model.ingress.syntax import is_valid_host, route_name
+from orch_model.ingress.syntax import route_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import most_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED as SUCCEEDED
-from orch_proto.objects_pb2 import Cluster, Node, Secret, Service
-from orch_proto.specs_pb2 import DomainGrant, ServiceSpec
+from orch_proto.objects_pb2 import Node, Secret, Service
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import FAILURE_ACTION_ROLLBACK, Route
 from orch_rpc.authorization import current_call
-from orch_rpc.callers import STACK_PREFIX, UserRole
+from orch_rpc.callers import UserRole
 from orch_rpc.errors import Denial, FailedPrecondition, InvalidArgument, PermissionDenied
 
 
@@ -30,6 +27,8 @@ class RequestContext:
     """What admission needs to know about a request besides its services."""
 
     now_ms: int
+    #: Who owns the services.
+    team: str
     is_rollback: bool = False
     #: For a deploy: the stack's name, the secrets that it creates by ID, and the names of the services that it prunes.
     stack: str = ""
@@ -46,7 +45,7 @@ def admit_routes(
         OrchError: a route is refused.
     """
     old = [
-        Claim(owner_of(reader, item), spec.annotations.name, route)
+        Claim(route_owner(reader, item), spec.annotations.name, route)
         for spec, item in writes
         if item
         for route in item.spec.endpoint.routes
@@ -63,7 +62,6 @@ def admit_routes(
             Claims(reader, {*request.pruned, *(spec.annotations.name for spec, _ in writes)}),
         )
         for claim in new:
-            _check_grant(reader, claim, before, what)
             if rival := after.rival(claim):
                 raise FailedPrecondition(what, *_conflict(claim, rival, request))
             if claim.route.certificate_id:
@@ -74,15 +72,16 @@ def admit_routes(
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))
             warnings += (f"{route_name(route)} is no longer routed: that version does not have it" for route in lost)
-    _check_totals(reader, writes, request.pruned, what)
+    if request.team:
+        _check_totals(reader, writes, request, what)
     return warnings + check_route_nodes(reader, writes, request.pruned, what)
 
 
 def _owner(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> Owner:
     if current is not None and current.stack_id:
-        return owner_of(reader, current)
+        return route_owner(reader, current)
     stack = request.stack or spec.annotations.labels.get(NAMESPACE_LABEL)
-    return Owner("stack", stack) if stack else Owner("service", spec.annotations.name)
+    return Owner("stack", stack, request.team) if stack else Owner("service", spec.annotations.name, request.team)
 
 
 def _conflict(claim: Claim, rival: Claim, request: RequestContext) -> tuple[str, str]:
@@ -91,43 +90,26 @@ def _conflict(claim: Claim, rival: Claim, request: RequestContext) -> tuple[str,
     if rival.owner == claim.owner:
         remove = f"remove {rival.service} with --prune" if request.stack else "remove one of them"
         return f"{subject}: service {rival.service} has that route", f"{remove}, or give one a path"
-    if not prefix_covers(current_call().caller.stack_prefix, rival.owner.name):
+    if not current_call().caller.may_see(rival.owner.team):
         return f"{subject}: it belongs to another stack", "choose another host, or ask an admin"
-    owner = " ".join(rival.owner)
+    owner = f"{rival.owner.kind} {rival.owner.name}"
     host = "the host" if rival.route.host == claim.route.host else f"it overlaps with {rival.route.host}, which"
     return f"{subject}: {host} belongs to {owner}", f"choose another host, or remove it from {owner} first"
 
 
-def _check_grant(reader: StoreReader, claim: Claim, before: Claims, what: str) -> None:
-    """Refuses a limited user a host that the stack has neither been granted nor routes already."""
-    prefix, host = current_call().caller.stack_prefix, claim.route.host
-    if not prefix or ((holder := before.holder(host)) and holder.owner == claim.owner):
-        return
-    if not any(
-        is_domain_granted(cluster.spec.domain_grants, claim.owner.name, host) for cluster in reader.all(Cluster)
-    ):
-        raise PermissionDenied(
-            what,
-            f"cannot route {host}: it has not been granted to {' '.join(claim.owner)}",
-            f"see orch domain ls, or ask an admin to run: orch domain grant '{host}' {prefix}",
-            denial=Denial.SCOPE,
-        )
-
-
 def _check_totals(
-    reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], pruned: Collection[str], what: str
+    reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], request: RequestContext, what: str
 ) -> None:
     """Leaves room for other stacks in the CA's rate limits and in the proxy. Only increases are checked."""
-    prefix = current_call().caller.stack_prefix
-    written = {spec.annotations.name: _load(reader, spec, current) for spec, current in writes if prefix}
+    written = {spec.annotations.name: _load(reader, spec, current) for spec, current in writes}
     if not any(routes for routes, _ in written.values()):
         return
     stored = {
         item.spec.annotations.name: _load(reader, item.spec, item)
-        for item in reader.all(Service)
-        if not item.pending_delete and prefix_covers(prefix, owner_of(reader, item).name)
+        for item in reader.find(Service, team=request.team)
+        if not item.pending_delete
     }
-    kept = {name: load for name, load in stored.items() if name not in pruned}
+    kept = {name: load for name, load in stored.items() if name not in request.pruned}
     before, after = (
         (
             len({host for routes, _ in loads for host, _ in routes}),
@@ -139,9 +121,8 @@ def _check_totals(
     limits = (defaults.LIMITED_USER_HOSTS, defaults.LIMITED_USER_ROUTES, defaults.LIMITED_USER_SERVERS)
     for noun, had, has, limit in zip(("hosts", "routes", "routes times tasks"), before, after, limits, strict=True):
         if has > max(limit, had):
-            reason = f"your stacks may have {limit} {noun} in total, and would have {has}"
-            advice = "remove some first, or ask an admin to deploy it"
-            raise PermissionDenied(what, reason, advice, denial=Denial.QUOTA)
+            reason = f"team {request.team} may have {limit} {noun} in total, and would have {has}"
+            raise PermissionDenied(what, reason, "remove some first", denial=Denial.QUOTA)
 
 
 def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tuple[set[tuple[str, str]], int]:
@@ -206,24 +187,3 @@ def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> Non
             if own := next((route for route in chain if route.host in changed or route.redirect in changed), None):
                 reason = f"the redirect from {route_name(own)} to {own.redirect} leads into a loop"
                 raise InvalidArgument(what, reason, "redirect to a host that a service answers")
-
-
-def check_domain_grants(grants: Sequence[DomainGrant], stored: Sequence[DomainGrant], what: str) -> None:
-    """Checks the grants that are about to replace the cluster's. Unrelated prefixes never share a host.
-
-    Raises:
-        InvalidArgument: a domain or prefix is not valid.
-        FailedPrecondition: two grants overlap.
-    """
-    if grants == stored:
-        return
-    for grant in grants:
-        if not is_valid_host(grant.domain):
-            raise InvalidArgument(what, f"{grant.domain!r} is not a valid domain", "write '*.example.com' or a host")
-        if not STACK_PREFIX.fullmatch(grant.prefix):
-            reason = f"{grant.prefix!r} is not a valid stack prefix"
-            raise InvalidArgument(what, reason, "use lowercase letters, digits, - and _, without a wildcard")
-    for (one, first), (other, second) in combinations(((grant.domain, grant.prefix) for grant in grants), 2):
-        if (domain_covers(one, other) or domain_covers(other, one)) and not prefixes_overlap(first, second):
-            reason = f"{other} overlaps with {one}, which is granted to {first}"
-            raise FailedPrecondition(what, reason, f"revoke that first: orch domain revoke '{one}' {first}")

@@ -5,7 +5,7 @@ A request passes these steps in order (docs/manager.md):
 1. The interceptor checks its bounds and authorises the caller.
 2. `validation` checks each spec on its own.
 3. `completed_spec` applies defaults and resolves references.
-4. `admit_services` checks policies and conflicts. It runs again in the transaction that stores the result.
+4. `admit_services` checks the team's allowance and conflicts. It runs again in the transaction that stores the result.
 5. `ports.check_host_ports` and `route_nodes.check_proxy_ports` ask the nodes about new ports.
 6. `quotas.check_quotas` checks the new totals.
 """
@@ -16,12 +16,14 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from orch_manager.admission.allowance import Allowance, set_team_constraints
 from orch_manager.admission.autoscale import keep_count
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.admission.hostnames import check_hostname
+from orch_manager.admission.neighbours import check_team_ports, reliance_warnings
 from orch_manager.admission.pods import admit_pods
-from orch_manager.admission.policies import PolicyCheck
 from orch_manager.admission.ports import PortCheck
+from orch_manager.admission.privileges import check_not_denied, socket_warnings
 from orch_manager.admission.reservations import ReservationCheck
 from orch_manager.admission.routes import RequestContext, admit_routes
 from orch_manager.admission.standalone import check_ports_on_node, check_standalone, is_starting, model_of
@@ -29,6 +31,8 @@ from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
 from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.objects import copy_spec
+from orch_manager.state.owners import team_of
+from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import preference_problem
@@ -54,8 +58,6 @@ class ServiceWrite:
     current: Service | None = None
     #: The caller wrote the whole spec, instead of editing the stored one.
     from_file: bool = False
-    #: For a rollback of a stack: the spec in its history, with the grants that it had.
-    restored: ServiceSpec | None = None
     #: The request is to scale it, so the count in the spec also applies to an autoscaled service.
     is_scale: bool = False
 
@@ -92,6 +94,7 @@ def completed_spec(
         OrchError: a reference cannot be resolved, or a hidden password cannot be restored.
     """
     spec = copy_spec(desired)
+    spec.task.ClearField("grants")
     container = spec.task.container
     if not spec.mode.WhichOneof("mode"):
         spec.mode.replicated.replicas = defaults.REPLICAS
@@ -131,7 +134,7 @@ def admit_services(
 
     Args:
         reader: the state before the request.
-        writes: the services. Their specs receive their grants, and the counts that autoscaling has reached.
+        writes: services of one owner. Their specs receive their team's constraints and their autoscaled counts.
         what: the first part of error messages.
         request: what else the request does.
         new_networks: the networks that the same request creates, by ID.
@@ -140,9 +143,11 @@ def admit_services(
         OrchError: a service is refused.
     """
     networks, ports, reservations = dict(new_networks or {}), PortCheck(reader), ReservationCheck(reader)
+    models = [model_of(reader, write.spec, write.current) for write in writes]
+    # This comes first, because later errors describe the objects that the specs name.
+    owner_warnings = _admit_for_owner(reader, [write.spec for write in writes], request.team, networks, what)
     kept = [(write, keep_count(write.spec, write.current)) for write in writes if not write.is_scale]
     pod_warnings = admit_pods(reader, [(write.spec, write.current) for write in writes], what, request.pruned)
-    models = [model_of(reader, write.spec, write.current) for write in writes]
     for write, model in zip(writes, models, strict=True):
         previous = write.current.spec if write.current else None
         if write.current:
@@ -159,21 +164,30 @@ def admit_services(
                 raise InvalidArgument(what, problem)
     _check_networks(reader, writes, networks, what)
     _check_dependencies(reader, writes, what)
-    policies = PolicyCheck(reader, networks)
-    for write, model in zip(writes, models, strict=True):
-        # An administrator who runs a container like a deployer's service does not adopt what the deployer wrote.
-        restored = model.spec if model and not write.current else write.restored
-        policies.set_grants(write.spec, write.current, from_file=write.from_file, restored=restored)
-    # A service must be able to shrink after its privileges have been withdrawn.
-    policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
+    # A service must be able to shrink after the nodes have denied its privileges.
+    check_not_denied(reader, (write.spec for write in writes if not write.only_scales), networks, what)
     warnings = admit_routes(reader, [(write.spec, write.current) for write in writes], what, request)
     warnings += [warning for write, warning in kept if warning and not (write.from_file or request.is_rollback)]
-    return [*warnings, *pod_warnings, *_idleness_warnings(writes)] + [
+    return [*warnings, *owner_warnings, *pod_warnings, *_idleness_warnings(writes)] + [
         f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
         for write in writes
         for descriptor in (preference.spread_descriptor for preference in write.spec.task.placement.preferences)
         if preference_problem(descriptor)
     ]
+
+
+def _admit_for_owner(
+    reader: StoreReader, specs: Sequence[ServiceSpec], team: str, new_networks: Mapping[str, NetworkSpec], what: str
+) -> list[str]:
+    """Applies the rules that depend on who owns the services, and returns warnings."""
+    Allowance(reader, team, new_networks, {spec.annotations.name for spec in specs}).check(specs, what)
+    check_team_ports(reader, team, specs, what)
+    for spec in specs:
+        set_team_constraints(spec.task, team_of(reader, team))
+        if any(mate.team != team for mate in pod_services(reader, Service(spec=spec, team=team))):
+            why = f"{mention(spec)} would be in a pod with a service of another owner"
+            raise FailedPrecondition(what, why, "deploy the members of a pod in one stack")
+    return [] if team else [*reliance_warnings(reader, specs), *socket_warnings(reader, specs)]
 
 
 def _idleness_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
-from orch_manager.authorization.protection import Protection
 from orch_manager.control_loops.scheduler.nodes import host_ports
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
@@ -14,7 +13,6 @@ from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
-from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 
 
@@ -25,12 +23,11 @@ def model_of(reader: StoreReader, spec: ServiceSpec, current: Service | None) ->
 
     Raises:
         NotFound: there is no such service among the caller's.
-        PermissionDenied: the caller may not run commands in its tasks.
     """
     if current is not None or not spec.task.standalone.like_service_id:
         return current
     service: Service = resolve(reader, Service, spec.task.standalone.like_service_id)
-    Protection(reader, current_call().caller).check_model(service)
+    spec.task.standalone.like_service_id = service.id  # `owner_of_new` needs the full ID
     return service
 
 

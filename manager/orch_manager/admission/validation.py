@@ -21,7 +21,7 @@ from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.generic_resources import reservation_problems
 from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
-from orch_model.limits import STACK_NAME, spec_size_problems, stack_size_problems
+from orch_model.limits import STACK_LABEL, STACK_NAME, spec_size_problems, stack_size_problems
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
@@ -53,7 +53,6 @@ from orch_proto.types_pb2 import (
     PortProtocol,
     PublishMode,
 )
-from orch_rpc.callers import STACK_PREFIX
 
 _Value = TypeVar("_Value")
 #: Problems as sentences without a full stop.
@@ -229,9 +228,9 @@ def _docker_api(container: ContainerSpec) -> Problems:
         return
     if access.role not in API_ROLES:
         yield f"docker_api must be read, deploy or admin, not '{access.role}'"
-    if access.stack_prefix and not STACK_PREFIX.fullmatch(access.stack_prefix):
-        yield "docker_api_prefix must have at most 63 characters from a-z, 0-9, _ and -"
-    if access.stack_prefix and access.role == "admin":
+    if access.team and not STACK_LABEL.fullmatch(access.team):
+        yield "docker_api_prefix must be the name of a team"
+    if access.team and access.role == "admin":
         yield "docker_api_prefix can limit only the roles read and deploy"
 
 

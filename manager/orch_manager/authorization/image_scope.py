@@ -1,15 +1,14 @@
-"""Prevents deployers from changing the images of services that they may not change."""
+"""Keeps the members of a team to its image names."""
 
 from __future__ import annotations
 
-from orch_manager.authorization.ownership import owns
-from orch_manager.authorization.protection import Protection
+from orch_manager.state.owners import team_of
 from orch_manager.store.tables import StoreReader
-from orch_model.access.image_scope import ImageScope, repository_of
-from orch_model.access.stack_prefix import prefix_covers
-from orch_model.images.image_mounts import all_images
+from orch_model.access.image_scope import ImageScope, repository_of, tagged_name
+from orch_model.images.image_mounts import all_images, image_mounts
+from orch_model.images.references import can_pin
 from orch_proto.node_pb2 import RelayCall
-from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.access import is_admin
 from orch_rpc.callers import Caller
 from orch_rpc.errors import Denial, PermissionDenied
@@ -22,12 +21,9 @@ def confine_image_call(reader: StoreReader, caller: Caller, call: RelayCall) -> 
     Raises:
         PermissionDenied: the call assigns a name outside the scope.
     """
-    prefix = call.stack_prefix = caller.stack_prefix
-    protection = Protection(reader, caller)
-    scope = ImageScope(prefix, (*(_used_by_others(reader, prefix) if prefix else ()), *sorted(protection.image_names)))
+    scope = ImageScope(caller.team, tuple(team_of(reader, caller.team).reserved_images))
+    call.team = scope.team
     call.reserved_images[:] = scope.reserved
-    if call.HasField("image_pull"):
-        protection.check_image(call.image_pull.reference, "replace", only_local=True)
     name = call.image_import.reference or call.image_commit.reference or call.image_fetch.reference
     if name and (refusal := scope.refusal(name)):
         raise PermissionDenied(*refusal, denial=Denial.SCOPE)
@@ -36,7 +32,29 @@ def confine_image_call(reader: StoreReader, caller: Caller, call: RelayCall) -> 
         call.image_fetch.tagged_at_unix_ms = min(call.image_fetch.tagged_at_unix_ms, now_unix_ms())
 
 
-def _used_by_others(reader: StoreReader, prefix: str) -> tuple[str, ...]:
-    others = (service for service in reader.all(Service) if not owns(reader, prefix, service))
-    names = {repository_of(source.image) for service in others for source in all_images(service.spec.task.container)}
-    return tuple(sorted(name for name in names if prefix_covers(prefix, name)))
+def drop_chosen_pins(container: ContainerSpec, stored: ContainerSpec) -> None:
+    """Drops the pins that neither the manager nor an image's registry has given, so that those names are resolved.
+
+    A node that fetches a pinned image stores it under the name in the spec, which need not be one of the team's.
+    """
+    chosen = _local_pins(container) - _local_pins(stored)
+    if (_full_name(container.image), container.image_digest) in chosen:
+        container.image_digest = ""
+    for mount in image_mounts(container):
+        if (_full_name(mount.source), mount.image.digest) in chosen:
+            mount.image.digest = ""
+
+
+def _local_pins(container: ContainerSpec) -> set[tuple[str, str]]:
+    """Returns the name and the pin of each pinned image, unless the image's own registry could have given that pin."""
+    return {
+        (_full_name(item.image), pin)
+        for item in all_images(container)
+        if (pin := item.image_digest)
+        and not ("@" in pin and repository_of(pin) == repository_of(item.image) and can_pin(item.image, pin))
+    }
+
+
+def _full_name(reference: str) -> str:
+    """Returns the short form of a reference with its tag, and with its digest if it has one."""
+    return tagged_name(reference) + "".join(reference.partition("@")[1:])

@@ -11,7 +11,7 @@ from orch_manager.authorization.ownership import is_visible, not_shared
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import covered_stacks, prefix_covers
+from orch_model.access.teams import starts_with_team
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, may_be_id
 from orch_model.services.modes import is_standalone, slot_of
@@ -81,7 +81,7 @@ def _one(reader: StoreReader, kind: Kind, reference: str, label: str = "") -> St
     search = partial(_workloads if kind in (Service, Task) else partial(_objects, kind=kind), reader, reference)
     found = search(partial(is_visible, reader))
     if not found:
-        is_hidden = current_call().caller.stack_prefix and search(lambda _item: True)
+        is_hidden = current_call().caller.team and search(lambda _item: True)
         raise _not_found(kind, reference, Denial.SCOPE if is_hidden else None, label)
     if len(found) > 1:
         names = sorted(f"{label_of(type(item))} {name_of(item)} ({short_id(item.id)})" for item in found)
@@ -160,8 +160,8 @@ def _not_found(kind: Kind, reference: str, denial: Denial | None = None, label: 
     """Returns the same error whether an object is missing or hidden. Only the audit log can tell."""
     label = label or label_of(kind)
     why, advice = f"no {label} has this name or ID", _advice(kind)
-    if (prefix := current_call().caller.stack_prefix) and kind not in (Node, Cluster):
-        if kind is Network and not prefix_covers(prefix, reference) and not may_be_id(reference):
-            advice = not_shared(prefix, reference).advice
-        why += f", or it is not part of your stacks ({covered_stacks(prefix)})"
+    if (team := current_call().caller.team) and kind not in (Node, Cluster):
+        if kind is Network and not starts_with_team(reference, team) and not may_be_id(reference):
+            advice = not_shared(team, reference).advice
+        why += f", or it does not belong to team {team}"
     return NotFound(f"cannot find {label} '{reference}'", why, advice, denial=denial)

@@ -159,14 +159,14 @@ def _add_session(cluster: Cluster, new: PageSession, now_ms: int) -> None:
 def _session_of_caller(caller: Caller) -> PageSession:
     if caller.user_role is None:
         return PageSession(user=f"local:{caller.login or 'unknown'}", role=UserRole.ADMIN)
-    return PageSession(user=caller.id, role=caller.user_role, stack_prefix=caller.stack_prefix, serial=caller.serial)
+    return PageSession(user=caller.id, role=caller.user_role, team=caller.team, serial=caller.serial)
 
 
 def _session_of_user(cluster: Cluster, name: str) -> PageSession:
     for user in cluster.users:
         if user.name == name:
             serial = max(user.certificates, key=lambda each: each.not_after_unix_ms).serial
-            return PageSession(user=name, role=user.role, stack_prefix=user.stack_prefix, serial=serial)
+            return PageSession(user=name, role=user.role, team=user.team, serial=serial)
     raise NotFound(_NO_CODE, f"there is no user {name}", f"add one: orch cluster user add {name} --role read")
 
 
@@ -184,7 +184,7 @@ def _attribute(call: Call, caller: Caller, session: PageSession | None, address:
 
 def _user_of(session: PageSession) -> Caller:
     role = UserRole(session.role)
-    return Caller(CallerKind.USER, session.user, "", role, session.stack_prefix, serial=session.serial)
+    return Caller(CallerKind.USER, session.user, "", role, session.team, serial=session.serial)
 
 
 def _edit_cluster(transaction: Transaction) -> Cluster:

@@ -14,20 +14,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from orch_model.access.certificate_roles import CertificateRole
 from orch_proto import defaults
 from orch_proto.ca_pb2 import RootPhase
 from orch_proto.objects_pb2 import Cluster, IssuanceState, Node, NodeCertificate, RootCa, RootRotation
 from orch_proto.specs_pb2 import NodeRole
-from orch_rpc.certificates import (
-    Authority,
-    CertificateRole,
-    Subject,
-    bundle_digest,
-    digest,
-    facts,
-    join_bundle,
-    new_authority,
-)
+from orch_rpc.certificates import Authority, Subject, bundle_digest, digest, facts, join_bundle, new_authority
 from orch_rpc.errors import FailedPrecondition
 from orch_rpc.tokens import JoinToken, new_secret
 

@@ -19,6 +19,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.converter import check_manager_version
+from orch_model.access.certificate_roles import CertificateRole
 from orch_model.nodes import manager_addresses
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
@@ -27,9 +28,8 @@ from orch_proto.objects_pb2 import Cluster, Node, NodeState, User
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
 from orch_rpc.actions import node_action
 from orch_rpc.authorization import current_call
-from orch_rpc.callers import STACK_PREFIX, Caller, UserRole
+from orch_rpc.callers import Caller, UserRole
 from orch_rpc.certificates import (
-    CertificateRole,
     Subject,
     digest,
     facts,
@@ -297,10 +297,10 @@ class CAService(PageSessionService, CAServicer):
         role = _USER_ROLES.get(request.role)
         if role is None:
             raise InvalidArgument(what, "it needs a role", "pass --role admin, deploy or read")
-        if request.stack_prefix and role is not CertificateRole.USER_DEPLOY:
-            raise InvalidArgument(what, "only the deploy role can be limited to stacks", "omit the prefix")
-        if request.stack_prefix and not STACK_PREFIX.fullmatch(request.stack_prefix):
-            raise InvalidArgument(what, "the stack prefix is not valid", "use a-z, 0-9, _ and -")
+        if request.team and role is not CertificateRole.USER_DEPLOY:
+            raise InvalidArgument(what, "only a deployer belongs to a team", "leave out --team or --role")
+        if not request.team and role is CertificateRole.USER_DEPLOY:
+            raise InvalidArgument(what, "a deployer must belong to a team", "add --team TEAM, or use --role admin")
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
         caller = current_call().caller
 
@@ -310,9 +310,11 @@ class CAService(PageSessionService, CAServicer):
                 each.serial == caller.serial for user in cluster.users for each in user.certificates
             ):
                 raise Unauthenticated(what, f"{caller} has just been removed")
+            if request.team and request.team not in cluster.teams:
+                raise NotFound(what, f"there is no team {request.team}", f"create it: orch team set {request.team}")
             issued = roots.signing_authority(cluster.root_ca).issue(
                 request.csr_pem,
-                Subject(request.user, role, cluster.id, request.stack_prefix),
+                Subject(request.user, role, cluster.id, request.team),
                 lifetime_ms=lifetime_ms,
                 now_unix_ms=self._clock.unix_ms(),
             )

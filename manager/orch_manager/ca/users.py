@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from orch_model.access.teams import stated_name
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, User, UserCertificate
 from orch_rpc.callers import USER_ROLES
@@ -12,18 +13,18 @@ from orch_rpc.errors import NotFound, ResourceExhausted
 
 
 def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str) -> list[str]:
-    """Lists a new certificate, and returns warnings. A user has one role and prefix, so a change revokes the others.
+    """Lists a new certificate, and returns warnings. A user has one role and team, so a change revokes the others.
 
     Raises:
         ResourceExhausted: the list is full.
     """
-    name, role, prefix = issued.subject.name, USER_ROLES[issued.subject.role], issued.subject.stack_prefix
+    name, role, team = issued.subject.name, USER_ROLES[issued.subject.role], issued.subject.team
     user = next((each for each in cluster.users if each.name == name), None)
     warnings = []
     if user is None:
         user = cluster.users.add(name=name)
-    elif (user.role, user.stack_prefix) != (role, prefix):
-        warnings.append(f"user {name} had another role or stack prefix; the earlier certificates are revoked")
+    elif (user.role, stated_name(user.team)) != (role, team):
+        warnings.append(f"user {name} had another role or team; the earlier certificates are revoked")
         user.ClearField("certificates")
     else:
         warnings.append(f"user {name} already exists; the earlier certificates stay valid until they expire")
@@ -33,7 +34,7 @@ def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str) -
             f"the cluster has {defaults.USER_CERTIFICATES} valid user certificates, which is the limit",
             "find unused ones with orch cluster user ls, and revoke them with orch cluster user rm",
         )
-    user.role, user.stack_prefix, user.added_by = role, prefix, issued_by
+    user.role, user.team, user.added_by = role, team, issued_by
     user.certificates.add(
         serial=issued.serial, issuer_key_id=issued.issuer_key_id, not_after_unix_ms=issued.not_after_unix_ms
     )

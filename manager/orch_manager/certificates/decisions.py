@@ -34,7 +34,7 @@ class Wanted(NamedTuple):
     directory: str = ""
     #: See `AcmeRecord.settings`.
     settings: bytes = b""
-    #: Whose limit a new order counts against: what all names within a stack prefix have in common.
+    #: Whose limit a new order counts against: a team, or the first word of a name.
     owner: str = ""
     #: When the owner started its recent new orders, oldest first.
     owner_orders: Sequence[int] = ()

@@ -25,7 +25,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
-from orch_model.access.stack_prefix import first_word
+from orch_model.access.teams import first_word
 from orch_model.cluster_settings import ACME_OFF
 from orch_model.ingress.listing import certificate_ids
 from orch_model.ingress.syntax import is_local_host, is_wildcard
@@ -176,7 +176,7 @@ class Issuer:
         if secret is not None or directory == ACME_OFF or is_local_host(host) or is_wildcard(host):
             return Wanted(secret)
         settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem).digest()
-        owner = min(first_word(name_of(service)) for service in services)
+        owner = min(service.team or first_word(name_of(service)) for service in services)
         orders = sorted(each.started_unix_ms for each in keys.new_orders if each.owner == owner)
         return Wanted(None, directory, settings, owner, orders)
 

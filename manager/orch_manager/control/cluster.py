@@ -13,8 +13,7 @@ from typing import Final
 
 from orch_consensus.engine import Suffrage
 from orch_consensus.errors import DatastoreFull
-from orch_manager.admission.quotas import quota_usage
-from orch_manager.authorization.ownership import is_visible, owns_name
+from orch_manager.authorization.ownership import is_name_visible, is_visible
 from orch_manager.clock import Clock
 from orch_manager.control import datastore_health
 from orch_manager.control.threads import in_thread
@@ -83,7 +82,7 @@ class ClusterApi:
         """Returns the status of the cluster, with this manager's view of etcd if the caller may see it."""
         response = await self._cluster_view(stale=stale)
         status, caller = self._store.engine.status(), current_call().caller
-        response.stack_prefix = caller.stack_prefix
+        response.team = caller.team
         response.engine = "embedded" if status.datastore is None else "etcd"
         if status.datastore is None:
             return response
@@ -200,7 +199,6 @@ class ClusterApi:
 
     def _with_objects(self, response: control.ClusterInfoResponse) -> control.ClusterInfoResponse:
         nodes = self._store.all(Node)
-        response.quota_usage.extend(quota_usage(self._store, current_call().caller.stack_prefix))
         response.stacks = len(self._store.all(Stack))
         response.services = sum(not is_standalone(service) for service in self._store.all(Service))
         faulted = [item for item in faulted_objects(self._store) if is_visible(self._store, item)]
@@ -223,13 +221,12 @@ class ClusterApi:
         return response
 
     def _left_behind(self) -> list[VolumeCopy]:
-        prefix = current_call().caller.stack_prefix
         copies = (
             copy
             for copy in self._store.all(VolumeCopy)
             if must_keep(known_state(copy)) or copy.volume.startswith(ORPHAN_PREFIX)
         )
-        return [copy for copy in copies if not prefix or owns_name(self._store, prefix, Volume, copy.volume)]
+        return [copy for copy in copies if is_name_visible(self._store, Volume, copy.volume)]
 
     def _warnings(self, response: control.ClusterInfoResponse) -> list[str]:
         voters = [member for member in response.members if not member.learner]

@@ -38,7 +38,7 @@ async def set_login(store: Store, login: RegistryLogin) -> None:
 
 
 def list_logins(reader: StoreReader) -> Iterator[LoginSummary]:
-    """Yields the logins that the caller may see. Users with a stack prefix do not see the cluster's."""
+    """Yields the logins that the caller may see. Members of a team do not see the cluster's."""
     for login in (*reader.all(Login), *unconverted_logins(reader)):
         owner = find_owner(reader, login.owner_id)
         if is_visible(reader, owner or login):

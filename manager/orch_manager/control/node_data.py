@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.state import task_states
-from orch_manager.state.objects import cluster_rules
 from orch_manager.state.volume_copies import (
     CURRENT,
     LEFT_BEHIND,
@@ -128,7 +127,7 @@ def _dependents(reader: StoreReader, node: Node, *, with_containers: bool) -> di
     held = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
     if not held:
         return {}
-    nodes = NodeSet(cluster_rules(reader))  # only tasks without a node need it filled
+    nodes = NodeSet()  # only tasks without a node need it filled
     found: dict[str, set[str]] = {}
     for service in reader.all(Service):
         is_left_out = service.pending_delete or (is_standalone(service) and not with_containers)

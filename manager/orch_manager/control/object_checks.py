@@ -8,7 +8,7 @@ from typing import Any, Final
 from orch_manager.admission import validation
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.cluster_settings import cluster_problems, policy_problems
+from orch_model.cluster_settings import cluster_problems
 from orch_model.limits import spec_size_problems
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -21,7 +21,7 @@ _CHECKS: Final[dict[str, Any]] = {
     "config": validation.config,
     "volume": validation.volume,
     "cluster": cluster_problems,
-    "node": lambda spec: policy_problems(spec.policy),
+    "node": lambda _spec: iter(()),
 }
 
 

@@ -7,16 +7,18 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
+from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.admission.network_drivers import check_data_path_port
-from orch_manager.admission.policies import audit_grants, check_volume, describe_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
-from orch_manager.admission.quotas import check_new_quotas, check_quotas
+from orch_manager.admission.privileges import audit_grants, describe_grants
+from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
-from orch_manager.admission.routes import RequestContext, check_domain_grants
+from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.admission.standalone import is_starting, model_of
+from orch_manager.authorization.image_scope import drop_chosen_pins
 from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.protection import Protection, stack_label
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
@@ -48,6 +50,7 @@ from orch_manager.errors import translate_errors
 from orch_manager.state.containers import remove_container
 from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.state.objects import copy_spec
+from orch_manager.state.owners import owner_of, owner_of_new, stack_label
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
@@ -64,8 +67,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
-from orch_proto.specs_pb2 import ServiceSpec, VolumeSpec
-from orch_rpc.authorization import current_call
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support import loggers
 
@@ -140,32 +142,34 @@ class ObjectApi:
     def _write_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
         kind: Any = _KINDS[label]
         item: StoreObject
+        team = owner_of_new(transaction, kind, spec)
         for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
             transaction.update(pruning.renamed(removed))
+        if label != "service":
+            Allowance(transaction, team).check([spec], what)
         if label == "network":
             try:
                 SubnetPlan(transaction).take(spec)
             except AllocationError as error:
                 raise FailedPrecondition(what, str(error), error.advice) from error
-        if label == "volume":
-            check_volume(transaction, spec, VolumeSpec(), what)
+            check_team_subnets(transaction, team, spec, what)
         if label == "service":
             check_name_is_free(transaction, spec, what)
             check_not_removed(transaction, spec, ServiceSpec(), what)
-            admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(self._clock.unix_ms()))
-            item = Service(id=object_id, spec=spec, spec_version=1)
+            admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(self._clock.unix_ms(), team))
+            item = Service(id=object_id, team=team, spec=spec, spec_version=1)
             start_waiting(item, self._clock.unix_ms())
         elif label == "config":
-            item = kind(id=object_id, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
+            item = kind(id=object_id, team=team, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
         else:
-            item = kind(id=object_id, spec=spec)
+            item = kind(id=object_id, team=team, spec=spec)
         self._membership.assign(transaction, item, what)
         check_quotas(transaction, [item], what)
         transaction.create(item)
         return item
 
     def _audit_grants(self, written: StoreObject, before: StoreObject | None) -> None:
-        if isinstance(written, Service):
+        if isinstance(written, Service) and not written.team:
             audit_grants(
                 describe_grants(self._store, [(written.spec, before if isinstance(before, Service) else None)])
             )
@@ -188,11 +192,12 @@ class ObjectApi:
             spec = completed_spec(self._store, desired, current, self._find_stored)
             if current is None:
                 check_name_is_free(self._store, spec, what)
-            Protection(self._store, current_call().caller).check_pins(
-                spec.task.container, (model_of(self._store, spec, current) or Service()).spec.task.container
-            )
+            model = model_of(self._store, spec, current)
+            team = current.team if current else owner_of_new(self._store, Service, spec)
+            if team:
+                drop_chosen_pins(spec.task.container, (model or Service()).spec.task.container)
             write = ServiceWrite(copy_spec(respelled(spec, current)), current)
-            return spec, admit_services(self._store, [write], what, RequestContext(self._clock.unix_ms()))
+            return spec, admit_services(self._store, [write], what, RequestContext(self._clock.unix_ms(), team))
 
         def login(image: str) -> RegistryLogin | None:
             return credentials_for(self._store, image, owner_id=self._login_owner_id(spec, current), pending=logins)
@@ -262,8 +267,6 @@ class ObjectApi:
             old = transaction.get(kind, current.id)
             item: Any = transaction.edit(kind, current.id)
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
-            if kind is Volume:
-                check_volume(transaction, spec, item.spec, what)
             check_version(current if has_same_settings(current, item) else item, request.version_index, what)
             new, more = self._write_update(transaction, request, item, spec=spec, what=what)
             self._membership.record(transaction, old, new, origin)
@@ -333,15 +336,18 @@ class ObjectApi:
         if isinstance(item, Cluster) and without_tunables(item.spec) != without_tunables(spec):
             raise InvalidArgument(
                 what,
-                "only the name, labels, the node policy, quotas, certificate lifetime, heartbeat period, task history, "
+                "only the name, labels, certificate lifetime, heartbeat period, task history, "
                 "data-path port and the settings for routes can change this way",
-                "use orch cluster lock for autolock, or orch cluster ca --rotate for the root CA",
+                "use orch team for quotas and privileges, orch cluster lock for autolock, "
+                "or orch cluster ca --rotate for the root CA",
             )
         if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:
             check_data_path_port(transaction, spec.network.data_path_port, what)
-        if isinstance(item, Cluster):
-            check_new_quotas(transaction, spec.quotas, what)
-            check_domain_grants(spec.domain_grants, item.spec.domain_grants, what)
+        if isinstance(item, Node) and spec.policy != item.spec.policy:
+            raise InvalidArgument(what, "nodes no longer have policy rules", "use orchd --deny, or orch team set")
+        if isinstance(item, Volume) and spec.annotations.name != name_of(item):
+            raise InvalidArgument(what, "a volume cannot change its name", "create another volume")
+        Allowance(transaction, owner_of(item)).check([spec], what)
         if isinstance(item, Node):
             self._nodes.check_update(transaction, item, spec, what)
         if isinstance(item, (Secret, Config)):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from orch_manager.admission.policies import describe_grants
+from orch_manager.admission.privileges import describe_grants
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.threads import in_thread
@@ -30,7 +30,8 @@ async def plan_write(store: Store, write: Callable[[Transaction], list[str]], no
         for object_id in sorted(object_id for _, object_id in after.written):
             if (old := store.get(Service, object_id)) and (new := after.get(Service, object_id)):
                 service_ids.add(object_id)
-                plan.grants.extend(describe_grants(store, [(new.spec, old)]))
+                if not new.team:
+                    plan.grants.extend(describe_grants(store, [(new.spec, old)]))
                 if fields := field_changes(old.spec, new.spec, names):
                     plan.changes.add(
                         change=CHANGE_KIND_UPDATE, kind=OBJECT_KIND_SERVICE, id=old.id, name=name_of(old), fields=fields

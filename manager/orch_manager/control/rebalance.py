@@ -9,7 +9,6 @@ from typing import Final
 
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
-from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
 from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.orchestrator.moves import update_obstacle
@@ -18,7 +17,6 @@ from orch_manager.control_loops.scheduler.filters import explain
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
-from orch_manager.state.objects import cluster_rules
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name
@@ -35,7 +33,6 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import PlannedMove, RebalanceRequest, RebalanceResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task, TaskMove
-from orch_rpc.authorization import current_call
 from orch_rpc.batching import by_size
 
 #: Every node has these, and they hold no data.
@@ -78,7 +75,7 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
 
 def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> RebalanceResponse:
     """Returns the moves that even out some services, and why their other tasks cannot move."""
-    plan, nodes = RebalanceResponse(), NodeSet(cluster_rules(reader))
+    plan, nodes = RebalanceResponse(), NodeSet()
     live = (task for service in services for task in _live(reader, service))
     if earlier := [_planned(reader, task, task.move) for task in live if task.move.state in (QUEUED, LEAVING)]:
         return RebalanceResponse(moves=earlier, was_in_progress=True)
@@ -86,12 +83,12 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
         nodes.put_node(node)
     for task in reader.all(Task):
         nodes.put_task(task, 0)
-    movable, protection = [], Protection(reader, current_call().caller)
+    movable = []
     for service in services:
         if not (tasks := _live(reader, service)):
             continue
         group = Movable([_example(reader, each) for each in pod_services(reader, service) if not each.pending_delete])
-        shared = "only an admin may change it" if protection.is_frozen(service) else _pod_obstacle(reader, service)
+        shared = _pod_obstacle(reader, service)
         refusals = {} if shared else {key: group.rejection(info) for key, info in nodes.infos.items()}
         counts, staying = Counter(refusals.values()), Counter[str]()
         for task in tasks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager.authorization.ownership import HIDDEN_SERVICE, owns_name
+from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_name_visible
 from orch_manager.control.nodes import removal_problem
 from orch_manager.control.stacks import pruning
 from orch_manager.control_loops.orchestrator.stable_version import is_held
@@ -16,7 +16,6 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.authorization import current_call
 from orch_rpc.errors import NotFound
 
 
@@ -51,8 +50,7 @@ def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
 
 
 def _used_by(reader: StoreReader, names: set[str]) -> str:
-    prefix = current_call().caller.stack_prefix
-    hidden = {name for name in names if prefix and not owns_name(reader, prefix, Service, name)}
+    hidden = {name for name in names if not is_name_visible(reader, Service, name)}
     names = names - hidden
     containers = {name for name in names if any(map(is_standalone, reader.find(Service, name=name)))}
     groups = (("service", names - containers), ("container", containers))

@@ -12,7 +12,6 @@ from orch_consensus.errors import DatastoreFull
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import hide_other_stacks, is_visible
-from orch_manager.authorization.protection import Protection
 from orch_manager.certificates.issuer import Issuer
 from orch_manager.control.autolock import change_key, current_key, format_key
 from orch_manager.control.cluster import ClusterApi
@@ -21,7 +20,6 @@ from orch_manager.control.listing import Lister
 from orch_manager.control.logins import list_logins, remove_login, set_login
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.rebalance import rebalance
-from orch_manager.control.sharing import share_network
 from orch_manager.control.stacks.membership import current_author
 from orch_manager.control.stacks.rollback import diff
 from orch_manager.control.stacks.service import StackApi
@@ -40,7 +38,8 @@ from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
-from orch_model.nodes import READ_ONLY_CALLS, REPEATABLE_CALLS
+from orch_manager.teams.calls import list_teams, remove_team, set_team
+from orch_model.nodes import REPEATABLE_CALLS
 from orch_model.services.modes import is_standalone
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
@@ -154,7 +153,7 @@ class ControlService(ControlServicer):
         kind = kind_of(request.kind)
         find = partial(resolve, self._store, kind, request.reference)
         is_exact = kind is Cluster or self._store.get(kind, request.reference) is not None
-        item = find() if is_exact and not current_call().caller.stack_prefix else await in_thread(self._store, find)
+        item = find() if is_exact and not current_call().caller.team else await in_thread(self._store, find)
         return control.GetResponse(object=redacted(item))
 
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
@@ -211,12 +210,6 @@ class ControlService(ControlServicer):
         """Evens out replicas."""
         del context
         return await rebalance(self._store, request)
-
-    async def ShareNetwork(self, request: control.ShareNetworkRequest, context: _Context) -> control.UpdateResponse:
-        """Shares or unshares a network."""
-        del context
-        network, warnings = await share_network(self._store, request)
-        return control.UpdateResponse(object=redacted(network), warnings=warnings)
 
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
         """Streams changes."""
@@ -284,6 +277,27 @@ class ControlService(ControlServicer):
         """Moves the state to another engine."""
         del context
         return await self._migration.migrate(request)
+
+    # ---- teams ---------------------------------------------------------------------------------------
+
+    async def SetTeam(self, request: control.SetTeamRequest, context: _Context) -> control.TeamChange:
+        """Creates or changes a team."""
+        del context
+        with translate_errors(f"cannot set team {request.team.name}"):
+            return await self._store.update(partial(set_team, request), reason="set team", in_thread=True)
+
+    async def ListTeams(self, request: control.ListTeamsRequest, context: _Context) -> control.ListTeamsResponse:
+        """Lists the teams."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        teams = await in_thread(self._store, partial(list_teams, self._store, current_call().caller))
+        return control.ListTeamsResponse(teams=teams)
+
+    async def RemoveTeam(self, request: control.RemoveTeamRequest, context: _Context) -> control.TeamChange:
+        """Removes a team."""
+        del context
+        with translate_errors(f"cannot remove team {request.name}"):
+            return await self._store.update(partial(remove_team, request), reason="remove team", in_thread=True)
 
     # ---- registry logins -----------------------------------------------------------------------------
 
@@ -355,9 +369,6 @@ class ControlService(ControlServicer):
             nodes = [node for node in nodes if node.id in wanted]
         if request.call.HasField("image_resolve"):
             add_credentials(self._store, request.call.image_resolve)
-        if request.call.WhichOneof("call") not in READ_ONLY_CALLS:
-            caller = current_call().caller
-            await in_thread(self._store, lambda: Protection(self._store, caller).check_node_call(request.call))
         responses = await self._volumes.send(request.call, nodes)
         if not responses or any(response.result.error.code == "UNAVAILABLE" for response in responses):
             # If the nodes have left for a new leader, this fails, and the call is repeated there.
@@ -365,7 +376,7 @@ class ControlService(ControlServicer):
         await self._volumes.complete(request.call, responses, only)
         if request.call.HasField("usage"):
             await in_thread(self._store, partial(drop_foreign_usage, self._store, responses))
-        for response in responses if current_call().caller.stack_prefix else ():
+        for response in responses if current_call().caller.team else ():
             await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
         return control.CallNodesResponse(answers=responses)
 

@@ -65,7 +65,7 @@ def write_spec(
         advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
         raise FailedPrecondition(what, reason, advice)
     check_not_removed(transaction, spec, service.spec, what)
-    context = RequestContext(now_ms, is_rollback=rollback)
+    context = RequestContext(now_ms, service.team, is_rollback=rollback)
     warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
     edited = with_new_spec(service, spec, now_ms, is_rollback=rollback)
     membership.assign(transaction, edited, what)
@@ -98,7 +98,7 @@ def with_requested_run(transaction: Transaction, job: Service, author: str, now_
     if active_run(job) if is_scheduled(job) else jobs.is_in_progress(job, transaction.find(Task, service_id=job.id)):
         advice = f"wait for it, or replace it: orch service restart {name}"
         raise FailedPrecondition(what, f"run {job.spec_version} has not ended", advice)
-    admit_services(transaction, [ServiceWrite(copy_spec(job.spec), job)], what, RequestContext(now_ms))  # as a restart
+    admit_services(transaction, [ServiceWrite(copy_spec(job.spec), job)], what, RequestContext(now_ms, job.team))
     if not is_scheduled(job):
         return jobs.with_new_run(job, now_ms)
     schedules.start_run(edited := copy_of(job), now_ms, f"{author} started it")
@@ -121,7 +121,9 @@ def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: 
         check_count(edited.spec, what)
         check_spec("service", edited.spec, what)
         if edited.spec.mode != found.spec.mode or found.pending_delete:
-            admit_services(transaction, [ServiceWrite(edited.spec, found, is_scale=True)], what, RequestContext(now_ms))
+            admit_services(
+                transaction, [ServiceWrite(edited.spec, found, is_scale=True)], what, RequestContext(now_ms, found.team)
+            )
         scaled[found.id] = edited
     sharers = [
         with_replicas(sharer, owner.spec.mode.replicated.replicas, now_ms)

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.authorization.lookup import find_target, resolve
-from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import check_again
 from orch_manager.control.log_targets import LogTargets
 from orch_manager.control.threads import in_thread
@@ -20,10 +19,12 @@ from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
 from orch_manager.state.image_sources import record_source
 from orch_manager.state.logins import add_credentials
+from orch_manager.state.owners import team_of
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_model.log_cursor import LogCursor
 from orch_model.nodes import FILE_CALLS
+from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
@@ -197,7 +198,6 @@ class StreamApi:
             task = self._running_task(first.start.target, kind)
             current_call().action = task_action(first.start, task, self._hostname(task.node_id))
             check_again(self._store, first)
-            Protection(self._store, current_call().caller).check_entry(task)
             if kind == "image_commit":
                 confine_image_call(self._store, current_call().caller, first.start.task_call)
             return task
@@ -247,6 +247,8 @@ class StreamApi:
         # Default to the manager that the client contacted, even if it forwarded the call.
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
+        if first.start.call.HasField("image_build"):
+            node_id = self._build_node_id(call.caller.team, node_id, is_chosen=bool(reference))
         call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
         await in_thread(self._store, lambda: confine_image_call(self._store, call.caller, first.start.call))
         await record_source(self._store, node_id, first.start.call)
@@ -255,6 +257,19 @@ class StreamApi:
         with self._permits.permitting(node_id, first.start.call):
             async for output in self._pipe(context, node_id, first.start.call):
                 yield output
+
+    def _build_node_id(self, team: str, node_id: str, *, is_chosen: bool) -> str:
+        """Returns the node for a build. Its steps are containers, so they keep to the team's placement."""
+        constraints = tuple(team_of(self._store, team).constraints)
+        broken = first_violated(constraints, self._store.get(Node, node_id) or Node())
+        if not broken:
+            return node_id
+        if not is_chosen:
+            for node in sorted(self._store.all(Node), key=name_of):  # always the same one, which has the cache
+                if not task_states.unschedulable_reason(node) and not first_violated(constraints, node):
+                    return node.id
+        why = f"team {team} runs only on nodes with {broken}"
+        raise FailedPrecondition(f"cannot build on {self._hostname(node_id)}", why, "build on such a node")
 
     async def _pipe(self, context: _Context, node_id: str, call: RelayCall) -> AsyncIterator[RelayOutput]:
         async with self._broker.open(node_id, call) as relay:

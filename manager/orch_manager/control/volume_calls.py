@@ -11,13 +11,14 @@ from functools import partial
 from typing import Final
 
 from orch_manager.admission import validation
+from orch_manager.admission.allowance import Allowance
 from orch_manager.clock import IdSource
 from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_inventory import VolumeInventory
 from orch_manager.control.volume_listing import complete_listing, describe
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.objects import cluster_rules
+from orch_manager.state.owners import owner_of_new
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
@@ -36,7 +37,6 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access import privileges
-from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
@@ -46,7 +46,6 @@ from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, Volu
 from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
-from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PolicyRefusal
 
@@ -68,7 +67,7 @@ class VolumeCalls:
         """Completes a call in place, and sends it to the nodes.
 
         Raises:
-            OrchError: a new volume's options are invalid, break a node's policy or differ from the existing ones, or
+            OrchError: a new volume's options are invalid, are not allowed or differ from the existing ones, or
                 the copy to be removed is held or must be kept.
         """
         await self._prepare(call, nodes)
@@ -79,8 +78,8 @@ class VolumeCalls:
     async def _protect_kept_copies(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
         """Refuses a removal, or narrows a prune. Returns the errors of the nodes that did not list their disks."""
         removal = call.volume_remove
-        # A limited user removes only anonymous volumes, and must learn nothing about others.
-        is_removal = call.HasField("volume_remove") and not removal.names_copy and not removal.stack_prefix
+        # A team removes only anonymous volumes, and must learn nothing about others.
+        is_removal = call.HasField("volume_remove") and not removal.names_copy and not removal.team
         if not is_removal and not call.volume_prune.all:
             return []
         responses = await self._calls.call_all(nodes, NodeCall(volume_list=VolumeListCall(name=removal.name)))
@@ -100,12 +99,12 @@ class VolumeCalls:
             with translate_errors("cannot change the volumes"):
                 await self._store.read_barrier()  # a new leader may not have applied the latest services yet
         if call.HasField("volume_prune"):
-            call.volume_prune.stack_prefix = current_call().caller.stack_prefix
+            call.volume_prune.team = current_call().caller.team
             held = {copy.volume for copy in held_copies(self._store)}
             kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
             call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held | kept
         if call.HasField("volume_remove"):
-            call.volume_remove.is_local, call.volume_remove.stack_prefix = False, current_call().caller.stack_prefix
+            call.volume_remove.is_local, call.volume_remove.team = False, current_call().caller.team
             self._check_not_held(call.volume_remove.name, nodes)
         if call.HasField("volume_create"):
             await self._prepare_creation(call.volume_create, nodes)
@@ -132,7 +131,7 @@ class VolumeCalls:
                     describe(self._store, response.node_id, response.result.volume_create)
             case "volume_remove":
                 name = call.volume_remove.name
-                for response in () if call.volume_remove.stack_prefix else responses:
+                for response in () if call.volume_remove.team else responses:
                     if response.result.error.code == "NOT_FOUND" and copy_on(self._store, name, response.node_id):
                         response.result.ClearField("error")  # only its record was left
                         response.result.volume_remove.SetInParent()
@@ -161,7 +160,7 @@ class VolumeCalls:
                     while self._store.get(Service, run.service_id) and not signal.closed:
                         await signal.wait()
         await self._prepare(call, [node])
-        call.volume_prune.ClearField("stack_prefix")  # the caller owns the container, whatever its name was at first
+        call.volume_prune.ClearField("team")  # the caller owns the container, whatever its name was at first
         responses = await self._calls.call_all([node], call)
         await self.complete(call, responses, node)
         if responses[0].result.HasField("error") or self._store.get(Service, run.service_id):
@@ -194,8 +193,8 @@ class VolumeCalls:
 
     async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
         has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
-        # The label must not take a limited user's volume out of the quota.
-        if not has_options and (ANONYMOUS_LABEL not in call.labels or current_call().caller.stack_prefix):
+        # The label must not take a team's volume out of the quota.
+        if not has_options and (ANONYMOUS_LABEL not in call.labels or current_call().caller.team):
             write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
             with translate_errors(f"cannot record volume {call.name}"):
                 await self._store.update(write, reason="create volume")
@@ -221,9 +220,14 @@ class VolumeCalls:
         # Mounting a file system would hide the data of an existing copy on any node.
         if records or await self._may_exist(call.name, self._calls.ready_nodes()):
             raise AlreadyExists(what, "it exists with other options", "use another name, or run orch volume rm first")
-        volume = Volume(id=self._ids.new(), spec=spec)
+
+        def write(transaction: Transaction) -> None:
+            team = owner_of_new(transaction, Volume, spec)
+            Allowance(transaction, team).check([spec], what)
+            transaction.create(Volume(id=self._ids.new(), spec=spec, team=team))
+
         with translate_errors(what):
-            await self._store.update(lambda transaction: transaction.create(volume), reason="create volume")
+            await self._store.update(write, reason="create volume")
 
     def _check(self, spec: VolumeSpec, nodes: Sequence[Node], what: str) -> None:
         options = spec.driver_options
@@ -232,12 +236,10 @@ class VolumeCalls:
         if problem := next(iter(validation.volume(spec)), "") or options_problem(options):
             raise InvalidArgument(what, problem)
         required = tuple(privileges.required_to_mount(FileSystem.parse(options)))
-        grants = required if is_admin(current_call().caller) else ()
         for node in nodes:
-            policy = Policy.of_node(node, cluster_rules(self._store))
-            if refused := policy.with_grants("", grants).first_refused(required):
-                why = f"it needs {refused}, which the policy of node {node.description.hostname} does not allow"
-                raise PolicyRefusal(what, why, how_to_allow([refused]))
+            if denied := privileges.first_denied(node.description.denied_privileges, required):
+                why = f"it needs {denied}, which node {node.description.hostname} does not allow"
+                raise PolicyRefusal(what, why, privileges.HOW_TO_LIFT)
 
     def _mounted_patterns(self, *, with_rollbacks: bool = False) -> set[str]:
         """Returns glob patterns for the volumes that services mount, whether or not they have tasks."""

@@ -8,7 +8,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
-from orch_manager.authorization.ownership import visible_matches
+from orch_manager.authorization.ownership import is_visible, visible_matches
 from orch_manager.control.listing import view_of
 from orch_manager.control.threads import in_thread
 from orch_manager.state.queries import candidates, kind_of
@@ -75,8 +75,12 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
                     )
                 # Also match the old version, because the object's stack may have been deleted.
                 versions = [item for item in (event.new, event.old) if item is not None]
-                if event.index > start and any(map(matches, versions)):
+                if event.index <= start or not any(map(matches, versions)):
+                    continue
+                if is_visible(store, versions[0]):
                     changes.append((_ACTIONS[event.action], (event.index, versions[0])))
+                else:  # It has gone to another owner.
+                    changes.append((WatchAction.WATCH_ACTION_REMOVED, (event.index, versions[-1])))
             for action, group in groupby(changes, key=itemgetter(0)):
                 for message in messages(action, map(itemgetter(1), group)):
                     yield message

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from google.protobuf.message import DecodeError
 
 from orch_manager.events import gaps
-from orch_model.access.stack_prefix import first_word
+from orch_model.access.teams import first_word
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.control_pb2 import ClusterEvent, EventBudget, EventCoverage, EventTier
@@ -36,6 +36,8 @@ _log = loggers.get("events")
 #: The tiers of the events above the level of details.
 NOTABLE_TIERS: Final = (control.EVENT_TIER_TASK_FAILURES, control.EVENT_TIER_CHANGES)
 ALL_TIERS: Final = (control.EVENT_TIER_DETAILS, *NOTABLE_TIERS)
+#: Starts the `owner` of a team's events. No name has a space, so the administrators' events never get that owner.
+TEAM_BUDGET: Final = "team "
 #: `swarm` is the object's kind if Docker's clients see the event, and otherwise 0. `data` is the encrypted event.
 _COLUMNS: Final = "position INTEGER PRIMARY KEY, time, level, tier, owner, id, name, stack, service, node, swarm, data"
 _SCHEMA: Final = f"""
@@ -71,6 +73,8 @@ def _tier_of(event: ClusterEvent) -> EventTier.ValueType:
 def _owner_of(event: ClusterEvent) -> str:
     if event.kind in (OBJECT_KIND_NODE, OBJECT_KIND_CLUSTER):
         return ""
+    if event.team:
+        return TEAM_BUDGET + event.team
     return first_word(event.attributes.get("stack") or event.object_name)
 
 

@@ -8,10 +8,12 @@ from typing import Final
 from orch_manager.events.swarm import swarm_events
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
+from orch_manager.state.owners import owner_of
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.state.volume_copies import DIVERGED, REPLACED
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
+from orch_model.access.teams import name_owner
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
@@ -81,10 +83,11 @@ def last_position(index: int) -> int:
 
 
 class EventDeriver:
-    """Derives the events of consecutive log entries, given the nodes, stacks and services before the first."""
+    """Derives the events of consecutive log entries, given the cluster, nodes, stacks and services before them."""
 
     def __init__(self, known: Iterable[StoreObject] = ()) -> None:
         self._known = {item.id: item for item in known}
+        self._cluster = next((item for item in self._known.values() if isinstance(item, Cluster)), Cluster())
 
     def advance(self, transactions: Iterable[Committed]) -> None:
         """Passes over transactions whose events are not needed."""
@@ -92,6 +95,8 @@ class EventDeriver:
             for change in changes:
                 if change.new is None:
                     self._known.pop(change.object_id, None)
+                elif isinstance(change.new, Cluster):
+                    self._cluster = change.new
                 elif change.kind in (Node, Stack, Service):
                     self._known[change.object_id] = change.new
 
@@ -135,6 +140,7 @@ class EventDeriver:
                 action=action,
                 reason=reason[: defaults.EVENT_OUTPUT_BYTES],
                 author=transaction.author,
+                team=name_owner(self._cluster.teams, item.volume) if isinstance(item, VolumeCopy) else owner_of(item),
                 attributes=self._attributes(item),
                 labels=None if isinstance(item, Task) else event_labels(labels_of(item)),
             )

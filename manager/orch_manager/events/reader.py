@@ -9,15 +9,14 @@ from functools import partial
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from orch_manager.authorization.ownership import covers_name
 from orch_manager.clock import Clock
 from orch_manager.events import gaps
-from orch_manager.events.database import ALL_TIERS, NOTABLE_TIERS, EventDatabase
+from orch_manager.events.database import ALL_TIERS, NOTABLE_TIERS, TEAM_BUDGET, EventDatabase
 from orch_manager.events.recorder import PAGE_EVENTS, EventRecorder
 from orch_manager.state.queries import labels_of, name_of
-from orch_manager.store.schema import StoreObject, kind_of_number
+from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
-from orch_model.access.stack_prefix import first_word, prefix_covers
+from orch_model.access.teams import starts_with_team
 from orch_model.prune_filters import has_label
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_TIER_DETAILS, ClusterEvent, EventsRequest, ObjectEvent, ObjectEventsRequest
@@ -43,7 +42,7 @@ class _Selection:
     def __init__(self, store: Store, request: EventsRequest, condition: str) -> None:
         if sum(len(each.values) for each in request.filters) > defaults.FILTER_SEARCHES:
             raise InvalidArgument("cannot filter", f"the limit is {defaults.FILTER_SEARCHES} values")
-        self._store, self._request, self._prefix = store, request, current_call().caller.stack_prefix
+        self._store, self._request, self._team = store, request, current_call().caller.team
         self._values: list[object] = []
         self._wanted: dict[str, set[str]] = {}
         self.since_unix_ms = request.since_unix_ms
@@ -56,18 +55,20 @@ class _Selection:
         self._column = self._column_to_search()
         self._parts = [f"tier = {tier}" for tier in (NOTABLE_TIERS if request.min_level else ALL_TIERS)]
         if self._column == "owner":
-            owners = ("''", self._bind(first_word(self._prefix)))
+            owners = ("''", self._bind(TEAM_BUDGET + self._team))
             self._parts = [f"{part} AND owner = {owner}" for part in self._parts for owner in owners]
 
     def _column_to_search(self) -> str:
         """Returns the column that probably narrows the search most.
 
-        A limited user's filter for another's name searches by owner, so that it reads none of that name's events.
+        A team's filter for another's name searches by owner, so that it reads none of that name's events.
         """
         for key in ("service", "stack"):
-            if (names := self._wanted.get(key)) and all(prefix_covers(self._prefix, name) for name in names):
+            if (names := self._wanted.get(key)) and all(
+                not self._team or starts_with_team(name, self._team) for name in names
+            ):
                 return key
-        if self._prefix:
+        if self._team:
             return "owner"
         return "node" if self._wanted.get("node") else "tier"
 
@@ -82,8 +83,8 @@ class _Selection:
                 rows = ", ".join(f"({self._bind(value)})" for value in values) or "(NULL)"
                 matches = "instr(id, column1) = 1" if key == "id" else "instr(name, column1) > 0"
                 yield f"EXISTS (SELECT 1 FROM (VALUES {rows}) WHERE {matches})"
-        if self._prefix:  # nodes and the cluster have no owner
-            yield f"(owner = '' OR instr(ifnull(stack, name), {self._bind(self._prefix)}) = 1)"
+        if self._team:  # nodes and the cluster have no owner
+            yield f"+owner IN ('', {self._bind(TEAM_BUDGET + self._team)})"
 
     def _bind(self, value: str) -> str:
         """Returns a new SQL parameter that has a value."""
@@ -109,12 +110,8 @@ class _Selection:
 
     def shows(self, event: ClusterEvent) -> bool:
         """Returns whether a candidate is visible and has the labels."""
-        if self._prefix and event.kind not in (OBJECT_KIND_NODE, OBJECT_KIND_CLUSTER):
-            if stack := event.attributes.get("stack"):
-                if not prefix_covers(self._prefix, stack):
-                    return False
-            elif not covers_name(self._store, self._prefix, kind_of_number(event.kind), event.object_name):
-                return False
+        if self._team not in ("", event.team) and event.kind not in (OBJECT_KIND_NODE, OBJECT_KIND_CLUSTER):
+            return False
         if "label" not in self._wanted:
             return True
         services = self._store.find(Service, name=event.attributes["service"]) if event.kind == OBJECT_KIND_TASK else []
@@ -130,10 +127,10 @@ class _Selection:
             return False
         if not budget.owner:
             return True
-        if self._prefix and budget.owner != first_word(self._prefix):
+        if self._team and budget.owner != TEAM_BUDGET + self._team:
             return False
         stacks = self._wanted.get("stack")
-        return not stacks or budget.owner in map(first_word, stacks)
+        return not stacks or any(starts_with_team(name, budget.owner.removeprefix(TEAM_BUDGET)) for name in stacks)
 
 
 class EventReader:

@@ -89,7 +89,9 @@ class EventRecorder:
             self._queue, self._queued_changes = [], 0
             transactions = None
         if transactions is None:
-            known = EventDeriver([*self._store.all(Node), *self._store.all(Stack), *self._store.all(Service)])
+            known = EventDeriver(
+                [*self._store.all(Cluster), *self._store.all(Node), *self._store.all(Stack), *self._store.all(Service)]
+            )
             self._queue.append(_Entry(index, self._clock.unix_ms(), deriver=known))
         else:
             time_ms = transactions[-1][0].proposed_at_unix_ms if transactions else 0

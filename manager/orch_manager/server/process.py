@@ -20,8 +20,8 @@ from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import find_for_audit
-from orch_manager.authorization.scope import StackScope
-from orch_manager.authorization.socket_access import check_socket_access
+from orch_manager.authorization.ownership import resolve_team
+from orch_manager.authorization.scope import TeamScope
 from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
 from orch_manager.certificates.issuer import Issuer
@@ -221,7 +221,7 @@ class Manager:
         permits = NodePermits()
         delivery = ImageDelivery(self.store, broker, calls, permits)
         self._relays = RelayService(self.store, broker, delivery, permits)
-        self._scope = StackScope(self.store)
+        self._scope = TeamScope(self.store)
         self.control = ControlService(
             self.store,
             lister=Lister(self.store, self._census),
@@ -283,7 +283,7 @@ class Manager:
             admit_certificate=self._certificates.admit,
             check_scope=self._scope,
             find=partial(find_for_audit, self.store),
-            check_socket_access=partial(check_socket_access, self.store),
+            resolve_team=partial(resolve_team, self.store),
             run_lookups=partial(in_thread, self.store),
         )
 

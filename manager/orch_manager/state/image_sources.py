@@ -13,11 +13,12 @@ from orch_manager.errors import translate_errors
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.access.image_scope import ImageScope, repository_of
+from orch_model.access.teams import stated_name
 from orch_proto.node_pb2 import ImageSummary, RelayCall
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
 
-#: The suffix that marks an entry in `Node.image_sources` as a stack prefix rather than a repository.
+#: The suffix that marks an entry in `Node.image_sources` as a team rather than a repository.
 _ANY: Final = "*"
 _ENTRIES_MAX: Final = 256
 
@@ -25,9 +26,9 @@ _ENTRIES_MAX: Final = 256
 async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
     """Records the image names that a user's call authorises a worker to assign."""
     if call.HasField("image_build") or call.HasField("image_load"):
-        entry = call.stack_prefix + _ANY  # only the node sees the names
-    elif call.stack_prefix:
-        entry = call.stack_prefix + _ANY if call.HasField("image_import") or call.HasField("image_commit") else ""
+        entry = call.team + _ANY  # only the node sees the names
+    elif call.team:
+        entry = call.team + _ANY if call.HasField("image_import") or call.HasField("image_commit") else ""
     else:
         name = call.image_pull.reference or call.image_import.reference or call.image_commit.reference
         entry = repository_of(name).rstrip(_ANY)[:255]
@@ -47,7 +48,9 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
 def is_trusted(node: Node, reference: str) -> bool:
     """Returns whether a node may say which image has a name."""
     return node.role == NodeRole.NODE_ROLE_MANAGER or any(
-        ImageScope(entry[:-1]).refusal(reference) is None if entry.endswith(_ANY) else entry == repository_of(reference)
+        ImageScope(stated_name(entry[:-1])).refusal(reference) is None
+        if entry.endswith(_ANY)
+        else entry == repository_of(reference)
         for entry in node.image_sources
     )
 

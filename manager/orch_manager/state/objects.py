@@ -1,20 +1,14 @@
-"""Helpers for reading stored objects: the cluster policy and references between objects."""
+"""Helpers for reading stored objects: the references between them."""
 
 from collections.abc import Sequence
 
-from orch_manager.state.quotas import owner_name
-from orch_manager.store.tables import StoreReader, cluster_of
-from orch_model.access.stack_prefix import prefix_covers
+from orch_manager.store.tables import StoreReader
+from orch_model.access.teams import ADMINISTRATORS
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
-from orch_proto.specs_pb2 import PolicyRules, ServiceSpec, TaskSpec
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
-
-
-def cluster_rules(reader: StoreReader) -> PolicyRules:
-    """Returns the rules that apply to all nodes."""
-    return cluster_of(reader).spec.policy
 
 
 def copy_spec(spec: ServiceSpec) -> ServiceSpec:
@@ -35,10 +29,9 @@ def joined_networks(reader: StoreReader, spec: TaskSpec) -> Sequence[NetworkAtta
     return spec.networks if ingress is None else [NetworkAttachmentConfig(target=ingress.id)]
 
 
-def is_guest(reader: StoreReader, service: Service, network: Network) -> bool:
-    """Returns whether a network is or was shared with a service's prefix, so that its names there are not trusted."""
-    name = owner_name(reader, service)
-    return any(prefix_covers(prefix, name) for prefix in (*network.shared_with, *network.formerly_shared_with))
+def is_guest(service: Service, network: Network) -> bool:
+    """Returns whether a team's service is on another owner's network, so that its names there are not trusted."""
+    return service.team not in (ADMINISTRATORS, network.team) and not network.spec.ingress
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:

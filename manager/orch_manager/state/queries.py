@@ -10,7 +10,6 @@ from orch_manager.state import task_states
 from orch_manager.state.volume_options import hide_passwords
 from orch_manager.store.schema import API_KINDS, SCHEMA, InternalObject, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.prune_filters import has_label
 from orch_model.services.modes import is_standalone
@@ -35,7 +34,6 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind, TaskState
-from orch_rpc.authorization import current_call
 from orch_rpc.certificates import bundle_digest, subject_and_key
 from orch_rpc.errors import InvalidArgument
 
@@ -87,7 +85,7 @@ def _summarize(root: RootCa) -> None:
 
 
 def redacted(item: StoreObject) -> Object:
-    """Returns a copy of an object without secret data, keys, tokens, passwords or other users' quotas and shares."""
+    """Returns a copy of an object without secret data, keys, tokens, passwords, users or teams."""
     view = item
     if isinstance(item, Secret):
         view = copy_of(item)
@@ -102,16 +100,7 @@ def redacted(item: StoreObject) -> Object:
         copied.ClearField("users")
         copied.ClearField("event_key")
         copied.ClearField("page_sessions")
-        prefix = current_call().caller.stack_prefix
-        copied.spec.ClearField("quotas")
-        copied.spec.quotas.extend(quota for quota in item.spec.quotas if prefixes_overlap(prefix, quota.prefix))
-        copied.spec.ClearField("domain_grants")
-        copied.spec.domain_grants.extend(g for g in item.spec.domain_grants if prefixes_overlap(prefix, g.prefix))
-        copied.spec.policy.ClearField("stack_grants")
-        visible = (entry for entry in item.spec.policy.stack_grants if prefix_covers(prefix, entry.stack))
-        copied.spec.policy.stack_grants.extend(visible)
-        if not item.spec.HasField("policy"):
-            copied.spec.ClearField("policy")
+        copied.ClearField("teams")
         view = copied
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)
@@ -119,11 +108,6 @@ def redacted(item: StoreObject) -> Object:
             for secret in version.spec.secrets:
                 secret.ClearField("data")
         view = copied_stack
-    elif isinstance(item, Network) and (item.shared_with or item.formerly_shared_with):
-        view = copied_network = copy_of(item)
-        prefix = current_call().caller.stack_prefix
-        for prefixes in (copied_network.shared_with, copied_network.formerly_shared_with):
-            prefixes[:] = [shared for shared in prefixes if prefixes_overlap(prefix, shared)]
     wrapper = Object()
     shown = getattr(wrapper, label_of(type(item)))
     shown.CopyFrom(view)

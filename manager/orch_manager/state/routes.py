@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.nodes import is_ingress_node
-from orch_model.ingress.rules import domain_covers, is_domain_granted, routes_to_tasks
+from orch_model.ingress.rules import routes_to_tasks
 from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
-from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
+from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.specs_pb2 import IngressConfig, ServiceSpec
 from orch_proto.types_pb2 import Route
 
@@ -19,6 +19,7 @@ class Owner(NamedTuple):
 
     kind: str
     name: str
+    team: str
 
 
 class Claim(NamedTuple):
@@ -45,10 +46,14 @@ def is_ingress(reader: StoreReader, node_id: str) -> bool:
     return (node := reader.get(Node, node_id)) is not None and is_ingress_node(node, ingress_config(reader))
 
 
-def owner_of(reader: StoreReader, service: Service) -> Owner:
+def route_owner(reader: StoreReader, service: Service) -> Owner:
     """Returns the owner of a stored service's routes."""
     stack = reader.get(Stack, service.stack_id)
-    return Owner("stack", stack.annotations.name) if stack else Owner("service", service.spec.annotations.name)
+    return (
+        Owner("stack", stack.annotations.name, service.team)
+        if stack
+        else Owner("service", service.spec.annotations.name, service.team)
+    )
 
 
 class Claims:
@@ -64,7 +69,7 @@ class Claims:
         for service in reader.all(Service):
             name = service.spec.annotations.name
             for route in () if service.pending_delete or name in skipped else service.spec.endpoint.routes:
-                self.add(Claim(owner_of(reader, service), name, route))
+                self.add(Claim(route_owner(reader, service), name, route))
 
     def __iter__(self) -> Iterator[Claim]:
         return (claim for paths in self.hosts.values() for claim in paths.values())
@@ -104,23 +109,18 @@ class Claims:
 def fit_restored_routes(reader: StoreReader, service: Service, restored: ServiceSpec) -> list[str]:
     """Edits the spec of an automatic rollback, which nobody could refuse, so that its routes conflict with no others.
 
-    It loses the routes that others have taken or been granted since, and its hosts keep their present certificates.
+    It loses the routes that others have taken since, and its hosts keep their present certificates.
     Returns the names of the lost routes.
     """
     routes, name = restored.endpoint.routes, restored.annotations.name
     if not routes or routes == service.spec.endpoint.routes:
         return []
-    others, owner = Claims(reader, {name}), owner_of(reader, service)
+    others, owner = Claims(reader, {name}), route_owner(reader, service)
     present = (*service.spec.endpoint.routes, *(claim.route for claim in others.certificates.values()))
     certified = {route.host: route for route in present if route.certificate_id}
-    held = {route.host for route in service.spec.endpoint.routes} | others.hosts.keys()
-    grants = [grant for cluster in reader.all(Cluster) for grant in cluster.spec.domain_grants]
     lost: list[str] = []
     for index, route in reversed([*enumerate(routes)]):
-        covering = [grant for grant in grants if route.host not in held and domain_covers(grant.domain, route.host)]
-        if others.rival(Claim(owner, name, route)) or (
-            covering and not is_domain_granted(covering, owner.name, route.host)
-        ):
+        if others.rival(Claim(owner, name, route)):
             lost.insert(0, route_name(route))
             del routes[index]
         elif route.certificate_id and (now := certified.get(route.host)):

@@ -229,6 +229,7 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int) -> Task
         service_labels=service.spec.annotations.labels,
         desired_state=RUNNING,
         stack_id=service.stack_id,
+        team=service.team,
         job_iteration=service.spec_version if is_job(service) else None,
     )
     set_status(task, NEW, "created", now_ms=now_ms)

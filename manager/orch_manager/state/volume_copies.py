@@ -11,11 +11,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.state import task_states
-from orch_manager.state.quotas import all_quotas
+from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_model.access.stack_prefix import prefix_covers
+from orch_model.access.teams import has_quota, starts_with_team
 from orch_model.compatibility import schema_of
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.templates.placeholders import NodeFacts, expand
@@ -23,7 +23,7 @@ from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy, VolumeHold, VolumeReplicas
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task, Volume, VolumeCopy, VolumeHold, VolumeReplicas
 from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import VolumeCopyState
 from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
@@ -184,21 +184,22 @@ def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
     return any(copy is not None and (copy.state in OUT_OF_USE or copy.HasField("hold")) for copy in copies)
 
 
-def is_at_limit(reader: StoreReader, prefix: str) -> bool:
-    """Returns whether a stack prefix with a quota may not create further volumes."""
-    return sum(prefix_covers(prefix, copy.volume) for copy in reader.all(VolumeCopy)) >= defaults.QUOTA_VOLUME_COPIES
+def is_at_limit(reader: StoreReader, team: str) -> bool:
+    """Returns whether a team with a quota may not create further volumes."""
+    names = (copy.volume for copy in reader.all(VolumeCopy) if starts_with_team(copy.volume, team))
+    return sum(owner_by_name(reader, Volume, name) == team for name in names) >= defaults.QUOTA_VOLUME_COPIES
 
 
 def require_room(reader: StoreReader, volume: str, what: str) -> None:
-    """Checks that the quota for a volume's name allows another copy.
+    """Checks that the quota of a volume's team allows another copy.
 
     Raises:
         PolicyRefusal: it does not.
     """
-    for quota in all_quotas(reader):
-        if prefix_covers(quota.prefix, volume) and is_at_limit(reader, quota.prefix):
-            why = f"the quota for {quota.prefix}* allows no further volumes"
-            raise PolicyRefusal(what, why, "ask an admin to remove unused ones", denial=Denial.QUOTA)
+    team = team_of(reader, owner_by_name(reader, Volume, volume))
+    if has_quota(team) and is_at_limit(reader, team.name):
+        why = f"the quota of team {team.name} allows no further volumes"
+        raise PolicyRefusal(what, why, "ask an admin to remove unused ones", denial=Denial.QUOTA)
 
 
 def node_name(reader: StoreReader, node_id: str) -> str:

@@ -65,20 +65,18 @@ ACME_KEPT_CERTIFICATES: Final = _group.add(
     "certificates kept for hosts without a route", 1000, "count", "limit", "further ones are deleted with their route"
 )
 ACME_NEW_ORDERS: Final = _group.add(
-    "new orders per stack prefix in 3 hours", 100, "count", "limit", "the default CA allows the whole cluster 300"
+    "new orders per team in 3 hours", 100, "count", "limit", "the default CA allows the whole cluster 300"
 )
 ROUTE_REDIRECTS: Final = _group.add("redirects in a row", 10, "count", "limit", "more count as a loop")
 CERTIFICATE_SKEW_MS: Final = _group.add(
     "time before a route's own certificate becomes valid", 300_000, "ms", "limit", "the issuer's clock may be ahead"
 )
 LIMITED_USER_HOSTS: Final = _group.add(
-    "hosts that a user with a stack prefix may route", 50, "count", "limit", "all stacks share the CA's rate limits"
+    "hosts that a team may route", 50, "count", "limit", "all stacks share the CA's rate limits"
 )
-LIMITED_USER_ROUTES: Final = _group.add(
-    "routes of a user with a stack prefix", 256, "count", "limit", "all stacks share the proxy"
-)
+LIMITED_USER_ROUTES: Final = _group.add("routes of a team", 256, "count", "limit", "all stacks share the proxy")
 LIMITED_USER_SERVERS: Final = _group.add(
-    "routes times tasks of a user with a stack prefix", 2000, "count", "limit", "each is a server in every proxy"
+    "routes times tasks of a team", 2000, "count", "limit", "each is a server in every proxy"
 )
 PROXY_CROWD: Final = _group.add(
     "connections and requests of one client, or held for one route", 4000, "count", "limit", "on each ingress node"

@@ -22,9 +22,6 @@ FALLBACK_ADDRESS_POOLS: Final = _group.add_text(
 NODE_ROUTES: Final = _group.add(
     "routes that a node reports", 512, "count", "limit", "additional routes are summarised with shorter prefixes"
 )
-NETWORK_SHARES: Final = _group.add(
-    "stack prefixes that share one network", 1000, "count", "limit", "each is compared with every service on it"
-)
 HOSTNAME_BYTES: Final = _group.add("host name of a task", 64, "bytes", "limit", "HOST_NAME_MAX of Linux")
 HOSTNAME_TEMPLATE_LENGTH: Final = _group.add(
     "characters in a host name template", 256, "count", "limit", "the leader expands it for every node and task"

@@ -24,12 +24,6 @@ RESTART_BACKOFF_FREE: Final = _group.add(
 RESTART_BACKOFF_BASE_MS: Final = _group.add(
     "restart backoff base", 100, "ms", "default", "the backoff starts from this value if the restart delay is shorter"
 )
-NODE_POLICY: Final = _group.add_text(
-    "node policy",
-    "bind:/srv bind:/mnt bind:/data bind:/var/lib/orch/binds bind-ro:/etc/localtime bind-ro:/etc/timezone "
-    "docker-api:read",
-    "data directories, the time zone and the read-only Docker API; other paths may hold the node's programs or secrets",
-)
 VOLUME_MOUNT_TIMEOUT_MS: Final = _group.add(
     "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not respond"
 )

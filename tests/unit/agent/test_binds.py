@@ -3,12 +3,12 @@
 from pathlib import Path
 
 import pytest
+from orch_model.access.node_policy import Policy
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup.binds import BindRefused, BindSource, bind_mount, check_source
 from orch_model.access import privileges
-from orch_model.access.node_policy import Policy
 from orch_proto.dispatcher_pb2 import AssignedPolicy
 from orch_proto.specs_pb2 import ContainerSpec, PolicyRules
 from orch_proto.types_pb2 import BindOptions, DeviceMapping, Mount

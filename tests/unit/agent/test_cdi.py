@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import yaml
+from orch_model.access.node_policy import Policy
 
 from cdi_fixture import gpu_specification
 from orch_agent.errors import TaskFailure
 from orch_agent.host.cdi import CdiSpecifications, identify
 from orch_agent.task.setup.devices import apply_devices
 from orch_agent.task.setup.privileges import check_policy
-from orch_model.access.node_policy import Policy
 from orch_model.devices import claim
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from orch_model.access.node_policy import Policy
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.container_config import container_config
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_images.model import ImageConfig
 from orch_model.access import privileges
-from orch_model.access.node_policy import Policy
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-
-from orch_compose.export import export_stack
 from orch_model.access.granted_settings import without_granted
 from orch_model.access.node_policy import Rules
+
+from orch_compose.export import export_stack
 from orch_model.access.privileges import required_by_container
 from orch_proto.specs_pb2 import TaskSpec
 from orch_proto.types_pb2 import DeviceRequest

@@ -30,7 +30,7 @@ def test_exec_belongs_to_its_creator() -> None:
     table = ExecTable()
     key = table.add(ExecInstance(ALICE, "c", ExecCall()))
     assert table.get(replace(ALICE, address="elsewhere"), key)
-    for other in (Principal("bob", UserRole.ADMIN), replace(ALICE, stack_prefix="shop")):
+    for other in (Principal("bob", UserRole.ADMIN), replace(ALICE, team="shop")):
         with pytest.raises(NotFound):
             table.get(other, key)
 

@@ -62,7 +62,7 @@ class Site:
 
     async def user(self, name: str, **fields: Any) -> Context:
         role, prefix = USERS[name]
-        user = await self.manager.add_user(name, role, stack_prefix=prefix, **fields)
+        user = await self.manager.add_user(name, role, team=prefix, **fields)
         pems = (each.decode() for each in (user.certificate_pem, user.key_pem, user.roots_pem))
         return Context(name, (str(self.manager.address),), *pems)
 

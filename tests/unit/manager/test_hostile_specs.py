@@ -23,7 +23,7 @@ def test_a_volume_cannot_be_renamed_out_of_the_prefix() -> None:
     state, volume = State(), Volume(id="v1")
     volume.spec.annotations.name = "team_data"
     state.put(volume)
-    caller = Caller(CallerKind.USER, stack_prefix="team")
+    caller = Caller(CallerKind.USER, team="team")
     request = UpdateRequest(kind=OBJECT_KIND_VOLUME, id="v1")
     request.spec.volume.driver_options.update(type="tmpfs", device="tmpfs")
     request.spec.volume.annotations.name = "team_data"

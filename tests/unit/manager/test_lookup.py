@@ -105,7 +105,7 @@ def test_a_limited_user_finds_only_what_they_may_see(state: State) -> None:
     put(state, "shop", "db")
 
     def scenario() -> None:
-        calling_as(Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop"))
+        calling_as(Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, team="shop"))
         assert found(state, "db.1") == ["shop_db-1"]
         for target in ("bank_db", "bank_db.1", TASK_ID, TASK_ID[:4]):
             with pytest.raises(NotFound) as hidden:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from orch_model.access.node_policy import Policy
 
 from orch_manager.admission import validation
 from orch_manager.control_loops.allocator.addresses import AllocationError, SubnetAllocations
@@ -13,7 +14,6 @@ from orch_manager.control_loops.scheduler.filters import Requirements, first_rej
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
-from orch_model.access.node_policy import Policy
 from orch_model.ingress.rules import mismatches
 from orch_model.network.features import missing_feature_reason, required_features
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task

@@ -130,5 +130,5 @@ def test_quotas_of_other_prefixes_are_hidden(prefix: str, visible: list[str]) ->
     for name in ("blog", "shop", "shop-us"):
         cluster.spec.quotas.add(prefix=name)
     context = contextvars.copy_context()
-    context.run(calling_as, Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, stack_prefix=prefix))
+    context.run(calling_as, Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, team=prefix))
     assert [quota.prefix for quota in context.run(redacted, cluster).cluster.spec.quotas] == visible

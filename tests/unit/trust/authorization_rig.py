@@ -39,13 +39,13 @@ class AuthorizationHarness:
             Callers.WORKER: self.cluster.worker("worker1"),
             Callers.READ: self.cluster.user("rita", CertificateRole.USER_READ),
             Callers.DEPLOY: self.cluster.user("dave", CertificateRole.USER_DEPLOY),
-            Callers.LIMITED: self.cluster.user("lim", CertificateRole.USER_DEPLOY, stack_prefix="shop"),
+            Callers.LIMITED: self.cluster.user("lim", CertificateRole.USER_DEPLOY, team="shop"),
             Callers.ADMIN: self.cluster.user("anna", CertificateRole.USER_ADMIN),
         }
 
     def _scope(self, caller: Caller, method: str, request: Any) -> None:
-        self.scoped.append((method, caller.stack_prefix))
-        if method == "Control/RemoveStack" and request.name and not request.name.startswith(caller.stack_prefix):
+        self.scoped.append((method, caller.team))
+        if method == "Control/RemoveStack" and request.name and not request.name.startswith(caller.team):
             raise PermissionDenied("cannot remove it", "it is out of scope")
 
     def policy(self) -> ServerPolicy:

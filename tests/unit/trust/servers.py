@@ -40,12 +40,12 @@ class TestCluster:
         role: CertificateRole,
         *,
         lifetime_ms: int = 90 * DAY_MS,
-        stack_prefix: str = "",
+        team: str = "",
         roots_pem: bytes = b"",
         age_ms: int = 0,
     ) -> Identity:
         key = new_key()
-        subject = Subject(name, role, self.cluster_id, stack_prefix)
+        subject = Subject(name, role, self.cluster_id, team)
         certificate = self.authority.issue(
             new_request(key), subject, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms() - age_ms
         )

@@ -58,10 +58,10 @@ def update(kind: str, spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
         ("ReportRefusal", {"action": "read services"}, "read services"),
         (
             "ShareNetwork",
-            {"network": "public", "stack_prefix": "shop", "unshare": True},
+            {"network": "public", "team": "shop", "unshare": True},
             "stop sharing network public with shop",
         ),
-        ("ShareNetwork", {"network": "public", "stack_prefix": "shop"}, "share network public with shop"),
+        ("ShareNetwork", {"network": "public", "team": "shop"}, "share network public with shop"),
         ("ScaleServices", {"scales": [{"service": "web", "replicas": 3}]}, "scale shop_web to 3"),
         ("ApplyStack", {"spec": {"name": "shop"}}, "deploy stack shop"),
         ("Remove", {"kind": "OBJECT_KIND_SECRET", "reference": "x"}, "remove secret db"),

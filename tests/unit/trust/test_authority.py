@@ -474,7 +474,7 @@ def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
             assert (await api.List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_NODE))).objects
             with pytest.raises(PermissionDenied, match=r"user rita \(read\) may not do this"), rpc_errors("deploy"):
                 await api.RemoveStack(control.RemoveStackRequest(name="shop"))
-        deployer = await user("dave", role=ca.USER_ROLE_DEPLOY, stack_prefix="shop")
+        deployer = await user("dave", role=ca.USER_ROLE_DEPLOY, team="shop")
         async with manager.as_identity(deployer) as (_, api):
             request = control.CreateRequest()
             request.spec.secret.annotations.name = "shop_key"
@@ -488,8 +488,8 @@ def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
                     await authority.JoinTokens(ca.JoinTokensRequest())
         for fields, why in (
             ({"role": ca.USER_ROLE_UNSPECIFIED}, "it needs a role"),
-            ({"role": ca.USER_ROLE_READ, "stack_prefix": "shop"}, "only the deploy role"),
-            ({"role": ca.USER_ROLE_DEPLOY, "stack_prefix": "Shop!"}, "stack prefix is not valid"),
+            ({"role": ca.USER_ROLE_READ, "team": "shop"}, "only the deploy role"),
+            ({"role": ca.USER_ROLE_DEPLOY, "team": "Shop!"}, "stack prefix is not valid"),
             ({"role": ca.USER_ROLE_ADMIN, "lifetime_ms": 900 * DAY_MS}, "at most 366d"),
         ):
             with pytest.raises(OrchError, match=why):

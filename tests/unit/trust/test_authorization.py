@@ -211,7 +211,7 @@ def test_every_call_of_a_limited_user_is_checked(tmp_path: Path) -> None:
     """Reads and writes of a user with a stack prefix are checked against it."""
 
     async def scenario(harness: AuthorizationHarness) -> None:
-        limited = harness.cluster.user("lim", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
+        limited = harness.cluster.user("lim", CertificateRole.USER_DEPLOY, team="shop-")
         path = "/orch.v1.Control/RemoveStack"
         assert await harness.status_of(limited, path, control.RemoveStackRequest(name="shop-web")) == "OK"
         assert await harness.status_of(limited, path, control.RemoveStackRequest(name="blog")) == "PERMISSION_DENIED"

@@ -25,7 +25,7 @@ from unit.trust.servers import DAY_MS, TestCluster, now_unix_ms, store_with
 def test_a_certificate_identifies_its_holder() -> None:
     """A certificate preserves the name, role, cluster and stack prefix of its subject."""
     cluster = TestCluster()
-    identity = cluster.user("alice@example", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
+    identity = cluster.user("alice@example", CertificateRole.USER_DEPLOY, team="shop-")
     assert identity.facts.subject == Subject("alice@example", CertificateRole.USER_DEPLOY, "cluster1", "shop-")
     assert identity.facts.issuer_key_id == cluster.authority.key_id
 

@@ -129,7 +129,7 @@ def test_a_context_can_be_exported_and_imported(tmp_path: Path, config_directory
     """An exported context can be imported under any name. Keys stay private, and nothing is overwritten."""
 
     async def scenario() -> None:
-        identity = TestCluster().user("anna", CertificateRole.USER_DEPLOY, stack_prefix="shop-")
+        identity = TestCluster().user("anna", CertificateRole.USER_DEPLOY, team="shop-")
         for part, content in (
             ("cert", identity.certificate_pem),
             ("key", identity.key_pem),

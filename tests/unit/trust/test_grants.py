@@ -6,13 +6,13 @@ import contextvars
 from pathlib import Path
 
 import pytest
+from orch_model.access.node_policy import Policy
 
 from orch_agent.errors import TaskFailure
 from orch_agent.local_control.scope import require_admin_for_names, require_unprotected
 from orch_agent.task.setup.binds import BindRefused, bind_mount, check_source
-from orch_model.access.grants import amounts_to_root, fewest_rules
 from orch_model.access.image_scope import ImageScope
-from orch_model.access.node_policy import Policy
+from orch_model.access.risks import amounts_to_root, fewest_rules
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import PolicyRules
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, BindOptions, Mount

@@ -207,7 +207,7 @@ def test_a_matching_name_does_not_open_a_foreign_volume(prefix: str, source: str
     request.spec.service.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source=source)
     scope = StackScope(state_with((Volume, "shop_orders", "bank"), (Service, f"{prefix}-web", f"{prefix}-1")))
     with pytest.raises(PermissionDenied, match="cannot access volume"):
-        scope(replace(LIMITED, stack_prefix=prefix), "Control/Create", request)
+        scope(replace(LIMITED, team=prefix), "Control/Create", request)
 
 
 @pytest.mark.parametrize(("owner", "is_allowed"), [("shop-db", True), ("bank-db", False)])
@@ -226,7 +226,7 @@ def test_an_anonymous_volume_passes_only_to_containers_of_its_owner(
     request.spec.service.annotations.name = "shop-new"
     request.spec.service.task.container.mounts.add(type=MountType.MOUNT_TYPE_VOLUME, source=source)
     with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match="cannot access volume"):
-        StackScope(state)(replace(LIMITED, stack_prefix="shop"), "Control/Create", request)
+        StackScope(state)(replace(LIMITED, team="shop"), "Control/Create", request)
 
 
 @pytest.mark.parametrize(("prefix", "name"), [("shop", "shop_key"), ("shop", "ingress")])
@@ -241,7 +241,7 @@ def test_a_matching_name_does_not_open_a_foreign_secret(prefix: str, name: str) 
         ("Remove", control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference=name)),
     ):
         with pytest.raises(PermissionDenied, match=name):
-            StackScope(state)(replace(LIMITED, stack_prefix=prefix), f"Control/{method}", request)
+            StackScope(state)(replace(LIMITED, team=prefix), f"Control/{method}", request)
 
 
 def test_privileges_that_an_admin_deployed_stay_out_of_reach() -> None:
@@ -263,7 +263,7 @@ def test_a_reference_is_checked_again_when_it_is_written() -> None:
     state = PendingState(state_with((Secret, "id", ""), (Secret, "bank_key", "bank")))
     request = control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="id")
     context = contextvars.copy_context()
-    context.run(calling_as, replace(LIMITED, stack_prefix="id"), "Control/Remove")
+    context.run(calling_as, replace(LIMITED, team="id"), "Control/Remove")
     write = context.run(lambda: rechecked(request, lambda _transaction: "written"))
     assert write(Transaction(state, 0)) == "written"
     state.set(Secret, "id-id", None)

@@ -41,7 +41,7 @@ def test_a_prefix_matches_whole_words(prefix: str, stack: str, *, is_covered: bo
         ("Create", create),
     ):
         with nullcontext() if is_covered else pytest.raises(PermissionDenied):
-            StackScope(state)(replace(LIMITED, stack_prefix=prefix), f"Control/{method}", request)
+            StackScope(state)(replace(LIMITED, team=prefix), f"Control/{method}", request)
     assert (ImageScope(prefix).refusal(f"{stack}_web") is None) == is_covered
     cluster.spec.quotas.add(prefix=prefix)
     state.put(cluster)

@@ -6,9 +6,9 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
+from orch_manager.authorization.socket_access import check_socket_access
 
 from orch_manager.authorization.scope import StackScope
-from orch_manager.authorization.socket_access import check_socket_access
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, OBJECT_KIND_SERVICE, TASK_STATE_RUNNING
@@ -31,7 +31,7 @@ from unit.trust.limited_user import LIMITED, apply_request, service, state_with
 )
 def test_every_way_into_a_container(own_prefix: str, role: str, prefix: str, *, allowed: bool, by_label: bool) -> None:
     """Deploy, create, update, rollback and exec get the same decision."""
-    spec, state, caller = service(), state_with(), replace(LIMITED, stack_prefix=own_prefix)
+    spec, state, caller = service(), state_with(), replace(LIMITED, team=own_prefix)
     container = spec.task.container
     container.mounts.add(type=MOUNT_TYPE_BIND, source="//var/run/./docker.sock", target="/socket")
     if by_label:

@@ -16,17 +16,15 @@ from orch_agent.volumes.store import VolumeError, VolumeStore
 from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
-from orch_model.access.stack_prefix import is_anonymous_within, prefix_covers
 from orch_model.access.task_access import is_api_socket
 from orch_model.services.container_settings import tmpfs_option
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_key, expand, volumes_by_target
-from orch_model.volumes.anonymous import OWNER_LABEL, anonymous_name, anonymous_prefix, creator_key
+from orch_model.volumes.anonymous import TEAM_LABEL, anonymous_name, anonymous_prefix, creator_key, is_anonymous_of
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.specs_pb2 import Quota
 from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION
 
 OciMount = dict[str, Any]
@@ -108,7 +106,7 @@ def build_mounts(
     volumes: VolumeStore,
     mounted: Mapping[str, Path],
     binds: Mapping[int, BindSource],
-    quotas: Sequence[Quota] = (),
+    has_quota: bool = False,
 ) -> tuple[OciMount, ...]:
     """Creates the task's volumes and returns its mounts, sorted by target.
 
@@ -116,10 +114,10 @@ def build_mounts(
     sources of bind mounts, by position among the task's mounts.
 
     Raises:
-        TaskFailure: a source is missing or not usable, or one of the `quotas` allows no further volumes.
+        TaskFailure: a source is missing or not usable, or its team's quota allows no further volumes.
     """
     mounts: dict[str, OciMount] = {}
-    volume = partial(_volume, lower_dirs=lower_dirs, volumes=volumes, task=task, quotas=quotas)
+    volume = partial(_volume, lower_dirs=lower_dirs, volumes=volumes, task=task, has_quota=has_quota)
     for position, mount in enumerate(task.spec.container.mounts):
         target = os.path.normpath(expand(mount.target, task, node))
         source = expand(mount.source, task, node)
@@ -175,15 +173,14 @@ def _check_copy(volumes: VolumeStore, name: str, task: objects.Task, node: NodeF
         raise TaskFailure(str(error), types.FAILURE_REASON_MOUNT) from error
 
 
-def _require_room(volumes: VolumeStore, name: str, quota_prefixes: Sequence[str]) -> None:
-    """Counts a new anonymous volume towards quotas. Only its node knows of it once its container is gone."""
-    names = volumes.names(ANONYMOUS_PREFIX) if quota_prefixes else ()
+def _require_room(volumes: VolumeStore, name: str, team: str) -> None:
+    """Counts a new anonymous volume towards a quota. Only its node knows of it once its container is gone."""
+    names = volumes.names(ANONYMOUS_PREFIX)
     if len(names) < defaults.QUOTA_VOLUME_COPIES or name in names:
         return
-    prefix = min(quota_prefixes)  # it covers the others
-    count = sum(is_anonymous_within(prefix, each.name, each.labels) for each in volumes.list(ANONYMOUS_PREFIX))
+    count = sum(is_anonymous_of(team, each.name, each.labels) for each in volumes.list(ANONYMOUS_PREFIX))
     if count >= defaults.QUOTA_VOLUME_COPIES:
-        why = f"the quota for {prefix}* allows no further anonymous volumes on this node"
+        why = f"the quota of team {team} allows no further anonymous volumes on this node"
         raise TaskFailure(f"{why}; remove the unused ones with orch volume prune", types.FAILURE_REASON_MOUNT)
 
 
@@ -195,18 +192,17 @@ def _volume(
     lower_dirs: Sequence[str],
     volumes: VolumeStore,
     task: objects.Task,
-    quotas: Sequence[Quota],
+    has_quota: bool,
     point: Path | None = None,
 ) -> OciMount:
     labels = {**mount.volume.labels, **({} if mount.source else {ANONYMOUS_LABEL: ""})}
     is_kept = bool(mount.source) or is_standalone(task)
     if creator_key(name):
-        labels.pop(OWNER_LABEL, None)
-        if is_kept:
-            labels[OWNER_LABEL] = task.owner_name
-            _require_room(
-                volumes, name, [each.prefix for each in quotas if prefix_covers(each.prefix, task.owner_name)]
-            )
+        labels.pop(TEAM_LABEL, None)
+        if is_kept and task.team:
+            labels[TEAM_LABEL] = task.team
+        if is_kept and has_quota:
+            _require_room(volumes, name, task.team)
     try:
         volume = volumes.ensure(
             name,

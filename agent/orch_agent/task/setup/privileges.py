@@ -3,35 +3,29 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.setup.binds import BindRefused, BindSource, check_source
+from orch_agent.task.setup.binds import BindRefused, BindSource, NodePolicy, check_source
 from orch_agent.task.setup.mounts import expanded_file_system
 from orch_model.access import privileges
-from orch_model.access.grants import grants_of
-from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.access.task_access import is_api_socket
 from orch_model.compatibility import has_unknown_fields
-from orch_model.labels import NAMESPACE_LABEL
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.config.unconfined import MAX_DEVICES, device_at, unconfine
 
 
-def check_policy(
-    task: objects.Task, policy: Policy, node: NodeFacts, daemon_dirs: Collection[str] = ()
-) -> dict[int, BindSource]:
+def check_policy(task: objects.Task, policy: NodePolicy, node: NodeFacts) -> dict[int, BindSource]:
     """Enforces the node's policy independently of the manager. Symbolic links in bind sources are resolved.
 
     Args:
         task: the task to check.
         policy: the node's policy.
         node: the node's values for templates.
-        daemon_dirs: the directories that hold the daemon's state, keys and sockets.
 
     Returns:
         The checked sources of the bind mounts, by position among the task's mounts. Only these may be mounted.
@@ -53,14 +47,11 @@ def check_policy(
             "the task uses settings that this node's version of orch does not support; upgrade the node",
             types.FAILURE_REASON_START,
         )
-    policy, grants = policy.with_grants(task.service_labels.get(NAMESPACE_LABEL, "")), grants_of(task.spec)
-    if refused := policy.with_grants("", grants).first_refused(required):
-        raise _refusal(f"{refused}; {how_to_allow([refused])}")
+    if reason := policy.refusal_reason(task.team, required):
+        raise _refusal(reason)
     try:
         return {
-            position: check_source(
-                expand(mount.source, task, node), policy, daemon_dirs, read_only=mount.read_only, grants=grants
-            )
+            position: check_source(expand(mount.source, task, node), task.team, policy, read_only=mount.read_only)
             for position, mount in enumerate(spec.mounts)
             if mount.type == types.MOUNT_TYPE_BIND and not is_api_socket(mount)
         }
@@ -69,7 +60,7 @@ def check_policy(
 
 
 def _refusal(what: str) -> TaskFailure:
-    return TaskFailure(f"the policy of this node does not allow {what}", types.FAILURE_REASON_POLICY)
+    return TaskFailure(f"this node does not allow {what}", types.FAILURE_REASON_POLICY)
 
 
 def apply_privileges(config: dict[str, Any], task: objects.Task) -> None:

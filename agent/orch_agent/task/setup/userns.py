@@ -11,13 +11,12 @@ from orch_agent.errors import TaskFailure
 from orch_agent.id_ranges import RANGE_SIZE, IdShift
 from orch_agent.task.setup.mounts import OciMount
 from orch_kernel.user_namespace import in_user_namespace
-from orch_model.access.privileges import USERNS_DEFAULT
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.config.mounts import IDMAP_OPTION
 
 
-def id_shift(task: objects.Task, policies: Collection[str]) -> IdShift | None:
+def id_shift(task: objects.Task, *, by_default: bool) -> IdShift | None:
     """Returns the IDs of the task's user namespace, or None if it shares the node's.
 
     Raises:
@@ -27,7 +26,7 @@ def id_shift(task: objects.Task, policies: Collection[str]) -> IdShift | None:
     mode = spec.namespaces.user
     if spec.privileges.privileged and mode == "private":
         raise TaskFailure("a privileged task cannot have a user namespace; remove userns", types.FAILURE_REASON_START)
-    if spec.privileges.privileged or mode == "host" or not (mode or USERNS_DEFAULT in policies):
+    if spec.privileges.privileged or mode == "host" or not (mode or by_default):
         return None
     # A rootless node has no IDs to spare, and its root is already unprivileged on the host.
     return None if in_user_namespace() else IdShift.for_task(task.id)

@@ -9,7 +9,6 @@ from typing import Any, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError, path_errors
 from orch_cli.handler import CommandHandler
-from orch_cli.options.nodes import add_policy_flags, apply_policy_flags, has_policy_flags, warn_about_refused_services
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 from orch_support.units import parse_duration_ms
 
@@ -23,12 +22,6 @@ def _duration_ms(text: str) -> int:
 
 def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--name", help="name of the cluster, which notifications show")
-    add_policy_flags(parser)
-    parser.add_argument(
-        "--strict-policy",
-        action=argparse.BooleanOptionalAction,
-        help="ignore all grants, so that the node policy binds administrators too",
-    )
     parser.add_argument(
         "--cert-expiry",
         type=_duration_ms,
@@ -101,25 +94,21 @@ def _ingress_settings(arguments: argparse.Namespace) -> dict[str, Any]:
 async def _run_update(arguments: argparse.Namespace) -> int:
     settings = (
         arguments.name,
-        arguments.strict_policy,
         arguments.cert_expiry,
         arguments.dispatcher_heartbeat,
         arguments.task_history_limit,
         arguments.data_path_port,
     )
     ingress = _ingress_settings(arguments)
-    if all(value is None for value in settings) and not ingress and not has_policy_flags(arguments):
+    if all(value is None for value in settings) and not ingress:
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
 
     def edit(spec: ClusterSpec) -> None:
-        apply_policy_flags(arguments, spec.policy)
         for field, value in ingress.items():
             spec.ingress.ClearField(field)  # type: ignore[arg-type]
             spec.ingress.MergeFrom(IngressConfig(**{field: value}))
         if arguments.name is not None:
             spec.annotations.name = arguments.name
-        if arguments.strict_policy is not None:
-            spec.policy.strict = arguments.strict_policy
         if arguments.cert_expiry is not None:
             spec.ca.node_certificate_lifetime_ms = arguments.cert_expiry
         if arguments.dispatcher_heartbeat is not None:
@@ -131,8 +120,6 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         await cluster.cluster.edit(edit)
-        if arguments.strict_policy is not None or has_policy_flags(arguments):
-            await warn_about_refused_services(cluster)
     print("Cluster updated.")
     return EXIT_OK
 

@@ -23,7 +23,7 @@ _USERS: Final = Listing(
     columns=(
         ("Name", "NAME"),
         ("Role", "ROLE"),
-        ("StackPrefix", "STACK PREFIX"),
+        ("Team", "TEAM"),
         ("Certificates", "CERTIFICATES"),
         ("Expires", "EXPIRES"),
         ("AddedBy", "ADDED BY"),
@@ -33,15 +33,12 @@ _USERS: Final = Listing(
 
 
 def _configure_add(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "Earlier certificates of the same name stay valid, unless the role or the prefix differs."
+    parser.epilog = "Earlier certificates of the same name stay valid, unless the role or the team differs."
     parser.add_argument("name", metavar="NAME", help="user name, as recorded in the audit log")
-    parser.add_argument("--role", choices=("admin", "deploy", "read"), required=True, help="role of the user")
     parser.add_argument(
-        "--stack-prefix",
-        default="",
-        metavar="PREFIX",
-        help="deploy only: limit to the stacks PREFIX, PREFIX-* and PREFIX_*",
+        "--role", choices=("admin", "deploy", "read"), default="deploy", help="role of the user (default: deploy)"
     )
+    parser.add_argument("--team", default="", metavar="TEAM", help="team of a deployer, who needs one")
     parser.add_argument("--lifetime", default="30d", metavar="DURATION", help="validity period (default: 30d)")
     parser.add_argument(
         "--endpoint",
@@ -75,7 +72,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
             new_request(key),
             arguments.name,
             UserRole(arguments.role),
-            stack_prefix=arguments.stack_prefix,
+            team=arguments.team,
             lifetime_ms=lifetime_ms,
         )
     context = replace(
@@ -100,7 +97,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         {
             "Name": user.name,
             "Role": user.role,
-            "StackPrefix": user.stack_prefix,
+            "Team": user.team,
             "Certificates": str(len(user.certificates)),
             "Expires": format_time(max(each.not_after_unix_ms for each in user.certificates)),
             "AddedBy": user.added_by,

@@ -122,7 +122,7 @@ async def remove_image(request: ApiRequest) -> web.Response:
 async def prune_images(request: ApiRequest) -> web.Response:
     """Removes the images that no task or service needs. A user with a stack prefix owns none of those."""
     filters = request.filters("dangling", "label", "label!", "until")
-    if request.backend.principal.stack_prefix:  # a denial would fail `docker system prune`
+    if request.backend.principal.team:  # a denial would fail `docker system prune`
         return web.json_response({"ImagesDeleted": None, "SpaceReclaimed": 0})
     pruned = await request.backend.client.images.prune(
         tagged=filters.flag("dangling") is False, only=filters.prune_filter(), node=await request.backend.node_id()
@@ -140,7 +140,7 @@ async def prune_build_cache(request: ApiRequest) -> web.Response:
     freed_bytes = 0
     # An error would fail `docker system prune --filter`, after it has removed everything else.
     is_partial = any(map(request.filters(*keys).values, keys)) or request.integer("keep-storage", 0)
-    if not is_partial and not request.backend.principal.stack_prefix:
+    if not is_partial and not request.backend.principal.team:
         node_id = await request.backend.node_id()
         freed_bytes = (await request.backend.client.images.prune_build_cache(node=node_id)).freed_bytes
     return web.json_response({"CachesDeleted": None, "SpaceReclaimed": freed_bytes})

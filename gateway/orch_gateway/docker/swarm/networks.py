@@ -10,21 +10,13 @@ from aiohttp import web
 from orch import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, UserRole
 from orch_docker.container_state import is_running
 from orch_docker.documents import Json
-from orch_docker.networks import (
-    BRIDGE,
-    INGRESS,
-    LOCAL_NETWORKS,
-    as_shown,
-    default_network_name,
-    network_document,
-    read_network_spec,
-)
+from orch_docker.networks import BRIDGE, INGRESS, LOCAL_NETWORKS, as_shown, network_document, read_network_spec
 from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm import stack_deploys
-from orch_model.access.stack_prefix import prefix_covers
+from orch_model.access.teams import default_network_name, starts_with_team, stated_name
 from orch_model.name_resolution import may_be_id
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.objects_pb2 import Network, Service, Task
@@ -38,7 +30,7 @@ async def _stored_networks(backend: Backend) -> list[Network]:
 
 
 def _with_predefined(backend: Backend, stored: list[Network]) -> list[Network]:
-    shown = [as_shown(network, backend.principal.stack_prefix) for network in stored]
+    shown = [as_shown(network, backend.principal.team) for network in stored]
     names = {network.spec.annotations.name for network in shown}
     return shown + [network for network in _VIRTUAL if network.spec.annotations.name not in names]
 
@@ -60,8 +52,8 @@ async def find_network(backend: Backend, reference: str) -> Network:
     try:
         return find("network", networks, reference, lambda network: network.spec.annotations.name)
     except NotFound:
-        prefix = backend.principal.stack_prefix
-        if prefix and backend.is_manager and not prefix_covers(prefix, reference) and not may_be_id(reference):
+        team = stated_name(backend.principal.team)
+        if team and backend.is_manager and not starts_with_team(reference, team) and not may_be_id(reference):
             try:
                 await backend.client.networks.get(reference)
             except NotFound as error:
@@ -108,7 +100,7 @@ async def inspect_network(request: ApiRequest) -> web.Response:
     if network in _VIRTUAL:
         return web.json_response(document)
     if network.id == BRIDGE.id:
-        network = await find_network(backend, default_network_name(backend.principal.stack_prefix))
+        network = await find_network(backend, default_network_name(backend.principal.team))
     node_id = (await backend.node_info()).node_id
     tasks = await (backend.client.tasks.list() if request.flag("verbose") else backend.client.tasks.list(node=node_id))
     members = [(task, endpoint) for task in tasks if (endpoint := _endpoint(task, network))]
@@ -182,7 +174,7 @@ async def remove_network(request: ApiRequest) -> web.Response:
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
     conditions = request.filters("label", "label!", "until").prune_filter()
-    backend, bridge = request.backend, default_network_name(request.backend.principal.stack_prefix)
+    backend, bridge = request.backend, default_network_name(request.backend.principal.team)
     backend.require_leader()
     removed = await backend.client.networks.prune(only=conditions, keep=bridge) if backend.is_manager else []
     return web.json_response({"NetworksDeleted": removed or None})

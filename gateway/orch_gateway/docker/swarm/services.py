@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Mapping
 from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, InvalidArgument, NotFound, OutOfDate, UserRole, repeat_if_out_of_date
+from orch import InvalidArgument, NotFound, OutOfDate, UserRole, repeat_if_out_of_date
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_document, service_status_document
 from orch_gateway.docker.filters import Filters
@@ -18,12 +17,9 @@ from orch_gateway.docker.registry_auth import header_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.stack_deploys import check_new_service, take_warnings
 from orch_gateway.mirror import MirroredState
-from orch_model.access.privileges import required_by_container
-from orch_model.access.task_access import socket_access
-from orch_model.network.features import required_features
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.objects_pb2 import Network, Service
-from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec
 
 
 def find_service(state: MirroredState, reference: str) -> Service:
@@ -66,7 +62,7 @@ async def create_service(request: ApiRequest) -> web.Response:
     """Creates a service. One without a name gets a random one."""
     spec, warnings = read_service_spec(await request.document())
     if not spec.annotations.name:
-        spec.annotations.name = f"{request.backend.principal.stack_prefix or 'service'}_{secrets.token_hex(4)}"
+        spec.annotations.name = f"{request.backend.principal.team or 'service'}_{secrets.token_hex(4)}"
     check_new_service(request, spec)
     created = await request.backend.client.services.create(spec, registry_auth=_registry_auth(request, spec))
     return web.json_response({"ID": created.value.id, "Warnings": [*warnings, *created.warnings] or None}, status=201)
@@ -96,34 +92,8 @@ async def _try_update(request: ApiRequest) -> web.Response:
         updated = await services.rollback(service, force=True)  # Swarm also rolls back a rollback.
     else:
         spec, warnings = read_service_spec(body, service.spec, state.networks.values())
-        if request.backend.principal.role is UserRole.ADMIN:
-            check_hidden_hooks(spec, service.spec, state.networks)
         updated = await services.update(service, spec, registry_auth=_registry_auth(request, spec))
     return web.json_response({"Warnings": [*take_warnings(request), *warnings, *updated.warnings] or None})
-
-
-def check_hidden_hooks(spec: ServiceSpec, stored: ServiceSpec, networks: Mapping[str, Network]) -> None:
-    """Keeps an administrator from granting privileges to hooks, which a deployer may have written.
-
-    Raises:
-        FailedPrecondition: The update adds a privilege to a service that has hooks.
-    """
-
-    def required(task: TaskSpec) -> set[str]:
-        attached = (networks[item.target].spec for item in task.networks if item.target in networks)
-        needs = (need for network in attached for need in required_features(network))
-        found = set(required_by_container(task.container, needs))
-        if access := socket_access(task.container):
-            found.add(f"a Docker socket for {access.stack_prefix or 'all stacks'}")
-        return found
-
-    container = spec.task.container
-    if (container.post_start or container.pre_stop) and (added := required(spec.task) - required(stored.task)):
-        raise FailedPrecondition(
-            f"cannot give service {stored.annotations.name} {', '.join(sorted(added))}",
-            "it has post_start or pre_stop hooks, which Docker's API cannot show or replace",
-            "deploy it with orch deploy, or remove the service first",
-        )
 
 
 async def remove_service(request: ApiRequest) -> web.Response:

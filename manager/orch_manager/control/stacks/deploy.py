@@ -9,11 +9,10 @@ from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Final
 
-from orch_manager.admission.pods import gaining_members
-from orch_manager.admission.policies import check_volume, describe_grants
+from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.privileges import describe_grants
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
-from orch_manager.authorization.protection import Protection
 from orch_manager.clock import IdSource
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes, route_changes
@@ -24,14 +23,14 @@ from orch_manager.control.stacks.parts import Deployment, StackParts
 from orch_manager.control.stacks.route_ports import set_route_ports
 from orch_manager.control.stacks.snapshots import snapshot
 from orch_manager.control.stacks.specs import in_dependency_order
-from orch_manager.control.stacks.versions import with_new_spec, with_only_spec, with_update_resumed
+from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
 from orch_manager.control.stacks.volume_warnings import two_writers
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
-from orch_manager.state.objects import copy_spec
+from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.routes import note_last_route
 from orch_manager.state.stack_versions import is_same_release, last_that_ran
@@ -53,11 +52,9 @@ from orch_proto.objects_pb2 import (
     Stack,
     StackVersion,
     Task,
-    Volume,
 )
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
-from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 
 #: The size limit of the source text stored with a stack version.
@@ -103,10 +100,9 @@ class DeploymentPlanner:
         self._resumed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
-        #: Names of the services whose pod gains privileges.
-        self._gaining: set[str] = set()
         self._stack = self._current_stack()
-        self._result = Deployment(self._stack.id if self._stack else ids.new(), 0)
+        self._team = owner_by_name(reader, Stack, self._spec.name)
+        self._result = Deployment(self._stack.id if self._stack else ids.new(), 0, self._team)
         self._parts = StackParts(reader, request.spec, self._result, ids=ids, restored=restored, what=self._what)
 
     def compute(self) -> Deployment:
@@ -123,12 +119,12 @@ class DeploymentPlanner:
         self._result.warnings += admit_services(
             self._reader, writes, self._what, self._context(), self._parts.new_networks
         )
-        for volume in self._spec.volumes:  # after the services, whose refusal covers the whole stack
-            stored = next(iter(self._reader.find(Volume, name=volume.annotations.name)), Volume())
-            check_volume(self._reader, volume, stored.spec, self._what)
-        pairs = [(write.spec, write.current) for write in writes]
-        self._result.grants += describe_grants(self._reader, pairs)
-        self._gaining = gaining_members(self._reader, pairs, self._context().pruned)
+        # After the services, whose refusal usually covers the whole stack.
+        parts = (*self._spec.networks, *self._spec.secrets, *self._spec.configs, *self._spec.volumes)
+        Allowance(self._reader, self._team).check(parts, self._what)
+        if not self._team:
+            changes = [(write.spec, write.current) for write in writes]
+            self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
         for write in writes:
             self._service(write.spec, write.current)
         for item in self._result.updates if self._replaced else ():
@@ -146,7 +142,7 @@ class DeploymentPlanner:
     def _context(self) -> RequestContext:
         secrets = {item.id: item for item in self._result.creates if isinstance(item, Secret)}
         pruned = {service.spec.annotations.name for service in self._undeclared() if self._is_pruned(service)}
-        return RequestContext(self._now_ms, self._restored is not None, self._spec.name, secrets, pruned)
+        return RequestContext(self._now_ms, self._team, self._restored is not None, self._spec.name, secrets, pruned)
 
     # ---- the stack itself ----------------------------------------------------------------------------
 
@@ -188,7 +184,7 @@ class DeploymentPlanner:
             version.message = f"rollback to version {self._restored.number}"
         self._result.version = number + 1
         if self._stack is None:
-            stack = Stack(id=self._result.stack_id, current=version)
+            stack = Stack(id=self._result.stack_id, current=version, team=self._team)
             stack.annotations.name = self._spec.name
             self._result.creates.append(stack)
             return
@@ -216,7 +212,7 @@ class DeploymentPlanner:
                 self._result.warnings.append(
                     f"service {name} stays scaled to {kept}; version {self._restored.number} had {earlier}"
                 )
-            return ServiceWrite(respelled(spec, current), current, restored=copy_spec(spec))
+            return ServiceWrite(respelled(spec, current), current)
         retained = pins_of(current.spec.task) if current and self._request.resolve_image in ("changed", "never") else {}
         apply_pins({**self._pins, **retained}, spec.task)
         set_route_ports(spec, current, self._pins, self._what)
@@ -229,15 +225,15 @@ class DeploymentPlanner:
 
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
         if current is not None:
-            restarts = restarts_with(spec.depends_on, self._replaced) or spec.annotations.name in self._gaining
+            restarts = restarts_with(spec.depends_on, self._replaced)
             spec.task.force_update = current.spec.task.force_update + restarts
         if current is None:
-            new = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
+            new = Service(
+                id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id, team=self._team
+            )
             start_waiting(new, self._now_ms)
             self._result.creates.append(new)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
-        elif current.spec == spec and self._is_frozen(current):
-            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec and self._needs_new_run(current):
             edited = jobs.with_new_run(current, self._now_ms)
             self._resumed.append(edited)
@@ -253,7 +249,7 @@ class DeploymentPlanner:
             # What the service did on its own is now the desired state, and no longer a failure.
             edited = copy_of(current)
             edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
-            self._resumed += [] if self._protection.is_frozen(current) else [edited]
+            self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec:
             if current.waits_for:
@@ -267,10 +263,6 @@ class DeploymentPlanner:
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
         edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
-        if (name := spec.annotations.name) in self._gaining:
-            edited = with_only_spec(current, spec, self._now_ms)
-            why = f"the pod of service {name} gains privileges, so this update has no canary and no automatic rollback"
-            self._result.warnings.append(why)
         if edited.update_status.state in PAUSED:
             edited, _ = with_update_resumed(edited, self._now_ms)
         self._result.updates.append(edited)
@@ -290,15 +282,6 @@ class DeploymentPlanner:
     def _network_names(self) -> dict[str, str]:
         stored = {network.id: network.spec.annotations.name for network in self._reader.all(Network)}
         return stored | {network_id: name for name, network_id in self._parts.networks.items()}
-
-    def _is_frozen(self, service: Service) -> bool:
-        """Returns whether an unchanged service would run again or resume, and the caller may not make it."""
-        would_act = is_job(service) or service.update_status.state in PAUSED or service.waits_for
-        return bool(would_act) and self._protection.is_frozen(service)
-
-    @cached_property
-    def _protection(self) -> Protection:
-        return Protection(self._reader, current_call().caller)
 
     def _needs_new_run(self, service: Service) -> bool:
         """Returns whether an unchanged service is an idle job that no earlier attempt of this request has run."""

@@ -17,7 +17,6 @@ from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.control_loops.scheduler.pods import place_pod
 from orch_manager.state import task_states
-from orch_manager.state.objects import cluster_rules
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -186,7 +185,7 @@ class DryRun:
         self, reader: StoreReader, written: Sequence[StoreObject], service_ids: Sequence[str], now_ms: int
     ) -> None:
         self._now_ms = now_ms
-        self._nodes = nodes = NodeSet(cluster_rules(reader))
+        self._nodes = nodes = NodeSet()
         nodes_by_id = {node.id: node for node in reader.all(Node)}
         for node in nodes_by_id.values():
             nodes.put_node(node)

@@ -7,9 +7,11 @@ from typing import Final
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.history import DeployStep, RequestOrigin, SeriesTracker, push_version
 from orch_manager.control.stacks.snapshots import amend, declaration, is_declared, snapshot
+from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
+from orch_model.access.teams import describe_owner
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.limits import STACK_LABEL, stack_size_problems
 from orch_proto import defaults
@@ -53,7 +55,7 @@ class StackMembership:
 
         Raises:
             InvalidArgument: the label is not a stack name, or a service would leave its stack.
-            FailedPrecondition: the stack's services are still being marked for removal.
+            FailedPrecondition: the stack has another owner, or its services are still being marked for removal.
         """
         if not isinstance(item, _Member):
             return
@@ -65,21 +67,26 @@ class StackMembership:
             if isinstance(item, Service):
                 advice = f"keep the label {NAMESPACE_LABEL}={_label(stored)}, or create another service"
                 raise InvalidArgument(what, "a service cannot leave its stack", advice)
-        item.stack_id = self._open_stack(transaction, name, what) if name else ""
+        if name and (owner := owner_by_name(transaction, Stack, name)) != item.team:
+            why = f"it belongs to {describe_owner(item.team)}, and stack {name} to {describe_owner(owner)}"
+            raise FailedPrecondition(
+                what, why, f"leave out the label {NAMESPACE_LABEL}, or create a new object with it"
+            )
+        item.stack_id = self._open_stack(transaction, name, item.team, what) if name else ""
 
-    def _open_stack(self, transaction: Transaction, name: str, what: str) -> str:
+    def _open_stack(self, transaction: Transaction, name: str, team: str, what: str) -> str:
         stack = next(iter(transaction.find(Stack, name=name)), None)
         if stack is None:
             if len(name) > defaults.SERVICE_NAME_LENGTH or not STACK_LABEL.fullmatch(name):
                 reason = f"its label {NAMESPACE_LABEL} is not a valid stack name"
                 raise InvalidArgument(what, reason, "use letters, digits, - and _")
-            stack = Stack(id=self._ids.new(), annotations=Annotations(name=name))
+            stack = Stack(id=self._ids.new(), annotations=Annotations(name=name), team=team)
             transaction.create(stack)
         elif stack.pending_delete:
             if any(map(is_declared, transaction.find(Service, stack_id=stack.id))):
                 raise FailedPrecondition(what, f"stack {name} is being removed", "wait until it is gone: orch stack ls")
-            # The stack starts afresh. It keeps its ID, so that the tasks that are still stopping keep their owner.
-            transaction.update(Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations))
+            # The stack starts afresh. It keeps its ID, so that the tasks that are still stopping keep their stack.
+            transaction.update(Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations, team=team))
             for login in transaction.find(Login, owner_id=stack.id):
                 transaction.delete(Login, login.id)
         return stack.id

@@ -8,16 +8,19 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.clock import IdSource
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.snapshots import content_ids
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
+from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import current_copies
 from orch_manager.state.volume_options import with_passwords
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
+from orch_model.access.teams import ADMINISTRATORS, describe_owner
 from orch_model.labels import SUPERSEDED_LABEL
 from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
 from orch_proto.objects_pb2 import (
@@ -38,6 +41,8 @@ class Deployment:
 
     stack_id: str
     version: int
+    #: Who owns the stack and all its objects.
+    team: str = ADMINISTRATORS
     creates: list[StoreObject] = field(default_factory=list)
     updates: list[StoreObject] = field(default_factory=list)
     changes: list[ObjectChange] = field(default_factory=list)
@@ -130,7 +135,8 @@ class StackParts:
             except AllocationError as error:
                 reason = f"network {spec.annotations.name}: {error}"
                 raise FailedPrecondition(self._what, reason, error.advice) from error
-            new = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
+            check_team_subnets(self._reader, self._result.team, spec, self._what)
+            new = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
             self.new_networks[new.id] = spec
             self.networks[spec.annotations.name] = new.id
             self._result.creates.append(new)
@@ -176,7 +182,7 @@ class StackParts:
             else:
                 self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
             return
-        new = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
+        new = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
         if kind is Config:
             new.content_digest = hashlib.sha256(spec.data).hexdigest()
         known[name] = new.id
@@ -214,9 +220,16 @@ class StackParts:
         found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
         if found is not None and found.stack_id not in ("", self._result.stack_id):
             self.own(Volume, spec.annotations.name)
+        if (owner := owner_by_name(self._reader, Volume, spec.annotations.name)) != self._result.team:
+            why = (
+                f"volume {spec.annotations.name} belongs to {describe_owner(owner)}, "
+                f"and the stack to {describe_owner(self._result.team)}"
+            )
+            advice = "give it another name" + ("" if self._result.team else ", or declare it external")
+            raise FailedPrecondition(self._what, why, advice)
         spec = with_passwords(spec, (found or Volume()).spec)
         if found is None:
-            new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
+            new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
             self._result.creates.append(new)
             exists = current_copies(self._reader, spec.annotations.name)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE if exists else ChangeKind.CHANGE_KIND_CREATE, new)

@@ -7,12 +7,11 @@ from functools import partial
 from itertools import islice
 
 from orch_manager.admission import validation
-from orch_manager.admission.policies import audit_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
+from orch_manager.admission.privileges import audit_grants
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import check_again, rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.logins import check_logins
@@ -137,9 +136,6 @@ class StackApi:
     ) -> PlanStackResponse:
         state, request = masked(self._store, request) if read_only else (self._store, request)
         deployment = self._compute(state, request, facts, restored)
-        if not read_only:
-            written = (*deployment.updates, *deployment.creates)
-            Protection(state, current_call().caller).check_writes((item.id, item) for item in written)
         return PlanStackResponse(
             changes=deployment.changes,
             placements=self._dry_run(state, deployment),
@@ -250,8 +246,7 @@ class StackApi:
             unknown := await in_thread(self._store, partial(external_without_data, self._store, request.spec))
         ):
             await self._inventory.find(unknown)
-        prefix = current_call().caller.stack_prefix
-        facts.warnings += await in_thread(self._store, lambda: [*volume_warnings(self._store, request.spec, prefix)])
+        facts.warnings += await in_thread(self._store, lambda: [*volume_warnings(self._store, request.spec)])
         ports = await in_thread(self._store, lambda: ports_to_try(self._store, request.spec.services))
         if read_only:
             if ports:
@@ -290,7 +285,7 @@ class StackApi:
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
         """Returns the current pins of the image references that this deploy leaves unchanged.
 
-        A pin counts only if all services with that reference have it, because a deployer may have chosen one of them.
+        A pin counts only if all services with that reference have it.
         """
         current = {service.spec.annotations.name: service for service in self._store.all(Service)}
         running: dict[str, Pin] = {}
@@ -317,7 +312,7 @@ class StackApi:
             reader, request, facts.pins, ids=self._ids, now_ms=now_ms, restored=restored
         ).compute()
         name = request.spec.name
-        check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
+        check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}")
         return deployment
 
     def _dry_run(self, reader: StoreReader, deployment: Deployment) -> list[PlacementPlan]:

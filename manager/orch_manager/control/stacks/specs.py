@@ -27,15 +27,12 @@ def without_tunables(spec: ClusterSpec) -> ClusterSpec:
     """Returns a copy with only the settings that cannot change."""
     stripped = ClusterSpec()
     stripped.CopyFrom(spec)
-    stripped.ClearField("policy")
     stripped.ClearField("annotations")
     stripped.ClearField("ca")
     stripped.dispatcher.ClearField("heartbeat_period_ms")
     stripped.orchestration.ClearField("task_history_limit")
     stripped.network.ClearField("data_path_port")
-    stripped.ClearField("quotas")
     stripped.ClearField("ingress")
-    stripped.ClearField("domain_grants")
     # An empty submessage is equivalent to an absent one.
     for part in ("dispatcher", "orchestration", "network"):
         if not getattr(stripped, part).ByteSize():

@@ -77,16 +77,6 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     return edited
 
 
-def with_only_spec(service: Service, spec: ServiceSpec, now_ms: int) -> Service:
-    """Returns a copy of a service with a spec that needs new tasks. Earlier versions get no new task or sharer."""
-    edited = copy_of(service)
-    edited.ClearField("previous_spec")
-    edited = with_new_spec(edited, spec, now_ms, is_rollback=True)  # canaries need a stable version
-    edited.ClearField("previous_spec")
-    edited.previous_spec_version, edited.first_open_version = 0, edited.spec_version
-    return edited
-
-
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
     """Lets a return to the stable version keep its tasks, although the canaries have been restarted."""
     if has_canary(service) and task_states.is_same_program(service.previous_spec, spec):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from orch_manager.authorization.ownership import owns_name
+from orch_manager.authorization.ownership import is_name_visible
 from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, volume_sources
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
@@ -26,16 +26,16 @@ def external_without_data(reader: StoreReader, spec: StackSpec) -> set[str]:
     }
 
 
-def volume_warnings(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> Iterator[str]:
-    """Yields the warnings for a stack. They suggest only the names of volumes within the caller's `stack_prefix`."""
+def volume_warnings(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
+    """Yields the warnings for a stack. They suggest only the names of volumes that the caller may see."""
     external = sorted(external_without_data(reader, spec))
     unknown = [name for name in external if not copies_of(reader, name) and not reader.find(Volume, name=name)]
     known = {copy.volume for copy in reader.all(VolumeCopy)} if unknown else set()
-    visible = sorted(name for name in known if not stack_prefix or owns_name(reader, stack_prefix, Volume, name))
+    visible = sorted(name for name in known if is_name_visible(reader, Volume, name))
     for name in unknown:
         advice = did_you_mean(name, visible) or f"check its name, or create it first: orch volume create {name}"
         yield f"the external volume {name} does not exist and will be created empty; {advice}"
-    yield from _renamed_stack(reader, spec, stack_prefix)
+    yield from _renamed_stack(reader, spec)
     for service in spec.services:
         name = service.annotations.name
         is_global = service.mode.WhichOneof("mode") in ("global", "global_job")
@@ -49,7 +49,7 @@ def volume_warnings(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> 
                 yield f"service {name} is global: volume {volume} has its data on {nodes}, and is empty on other nodes"
 
 
-def _renamed_stack(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> Iterator[str]:
+def _renamed_stack(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
     """Warns about each new volume whose data a removed stack has left under the same keys of volume and service."""
     defined = (volume.annotations.name for volume in spec.volumes)
     new = [name for name in defined if not reader.find(Volume, name=name) and not copies_of(reader, name)]
@@ -65,7 +65,7 @@ def _renamed_stack(reader: StoreReader, spec: StackSpec, stack_prefix: str) -> I
             if (
                 any(entry.service_name.removeprefix(old) in services for entry in copy.replicas)
                 and not reader.find(Stack, name=old)
-                and (not stack_prefix or owns_name(reader, stack_prefix, Volume, copy.volume))
+                and is_name_visible(reader, Volume, copy.volume)
             ):
                 yield f"volume {name} starts empty; to use the data of the removed stack {old}, set name: {copy.volume}"
                 break

@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
-from orch_manager.authorization.protection import Protection
+from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import task_states
-from orch_manager.state.objects import cluster_rules
+from orch_manager.state.owners import owner_by_name
 from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_deletable, require_room
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
@@ -78,19 +77,16 @@ def check_access(reader: StoreReader, caller: Caller, verb: str, volumes: Collec
         PermissionDenied: it may not.
         FailedPrecondition: a volume has driver options.
     """
-    protection, prefix = Protection(reader, caller), caller.stack_prefix
     for volume in volumes:
-        if prefix and not owns_name(reader, prefix, Volume, volume):
-            raise out_of_scope(prefix, f"volume {volume}")
-        protection.check_volume(volume, verb)
+        if not caller.may_see(owner_by_name(reader, Volume, volume)):
+            raise out_of_scope(caller.team, f"volume {volume}")
         if has_file_system(reader, volume):
             why = "it has driver options, so its data is on a file system that only tasks mount"
             advice = f"copy its files with a task, such as: orch run --rm -v {volume}:/data busybox tar c -C /data ."
             raise FailedPrecondition(f"cannot {verb} volume {volume}", why, advice)
     for task in users(reader, volumes, *node_ids):
-        if prefix and verb != "export" and not owns(reader, prefix, task):
-            raise out_of_scope(prefix, f"a task that uses volume {', '.join(volumes)}")
-        protection.check_entry(task)
+        if verb != "export" and not caller.may_see(task.team):
+            raise out_of_scope(caller.team, f"a task that uses volume {', '.join(volumes)}")
 
 
 def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
@@ -250,7 +246,7 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: the constraints of all services that mount the volume exclude it.
     """
     node, tasks = reader.get(Node, plan.target) or Node(), list(_future_users(reader, plan.volumes))
-    if tasks and all(first_violated(tuple(task.spec.placement.constraints), node) for task in tasks):
+    if tasks and all(first_violated(constraints_of(task.spec), node) for task in tasks):
         why = f"its copy is on {node_name(reader, plan.target)}, where {tasks[0].service_name} may not run"
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
 
@@ -263,7 +259,7 @@ def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Tas
 
 
 def _node_infos(reader: StoreReader, node_ids: Sequence[str]) -> list[NodeInfo]:
-    nodes = NodeSet(cluster_rules(reader))
+    nodes = NodeSet()
     for node_id in node_ids:
         nodes.put_node(reader.get(Node, node_id) or Node(id=node_id))
         for task in filter(task_states.should_run, reader.find(Task, node_id=node_id)):
@@ -292,7 +288,7 @@ def _obstacle(tasks: Sequence[tuple[Task, Requirements]], info: NodeInfo) -> tup
 def _constraint_advice(task: Task, node: Node) -> str:
     if is_standalone(task):
         return f"remove the container first: orch rm --force {task.service_name}"
-    broken = first_violated(tuple(task.spec.placement.constraints), node)
+    broken = first_violated(constraints_of(task.spec), node)
     key, equals, value = (part.strip() for part in broken.partition("=="))
     if equals and key.startswith("node.labels."):
         label = f"{key.removeprefix('node.labels.')}={value}"

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.state import task_states
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import replacement_reason
 from orch_model.services.slots import given_up_at_ms
@@ -30,7 +30,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     if reason := node.description.stop_reason:
         # The disconnect grace period is for tasks that may still be running. These are known to be stopping.
         return f"node {name} {task_states.stop_phrase(reason, is_down=not task_states.node_is_up(node))}", 0
-    broken = first_violated(tuple(task.spec.placement.constraints), node)
+    broken = first_violated(constraints_of(task.spec), node)
     if broken:
         return f"node {name} no longer meets {broken}", 0
     if node.status.state == NODE_STATE_DOWN and not is_standalone(task):

@@ -24,14 +24,14 @@ from orch_manager.control_loops.orchestrator.slots import Slots, replacement, st
 from orch_manager.state import task_states
 from orch_manager.state.pods import is_open
 from orch_manager.store.schema import copy_of
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
 from orch_model.services.restart import decide_restart
 from orch_proto.objects_pb2 import Task
 
 
-def decide(context: ServiceContext, partners: Sequence[Task], first_open_version: int) -> Decisions:
+def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
     """Returns the actions that make a sharer follow `partners`, which are all the tasks of its partner."""
     slots, decisions = Slots(context), Decisions()
     name = partner_of(context.service.spec.task)
@@ -43,7 +43,7 @@ def decide(context: ServiceContext, partners: Sequence[Task], first_open_version
             decisions.actions.append(SetDesired(task, state, f"it follows its partner {name}"))
     service = context.service
     has_stand_in = service.has_run or service.HasField("previous_spec")
-    for partner in (partner for partner in live.values() if partner.spec_version >= first_open_version):
+    for partner in live.values():
         if (slot_of(partner) in slots.all and has_stand_in) or not service.waits_for:
             _follow(slots, partner, decisions)
     start_ready_tasks(slots, decisions, {item.task.id for item in decisions.actions if isinstance(item, SetDesired)})
@@ -100,7 +100,7 @@ def decide_update(
         # A paused or reverted update withdraws its request, so a start-first pod that has not come up is dropped.
         is_updated = slots.is_outdated(task) and not is_paused and (has_asked or slot_of(task) in due)
         lacks_room = task.status.blocked_by_old_task or (has_asked and task.status.state == task_states.PENDING)
-        is_misplaced = node is not None and task.slot and first_violated(tuple(task.spec.placement.constraints), node)
+        is_misplaced = node is not None and task.slot and first_violated(constraints_of(task.spec), node)
         is_wanted = bool(is_updated or lacks_room or is_misplaced)
         if is_wanted != has_asked and owner.replaced_for in ("", name):
             decisions.actions.append(ReplacePod(owner, name if is_wanted else ""))

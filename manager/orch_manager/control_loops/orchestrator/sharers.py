@@ -70,7 +70,7 @@ def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
     partner = partner_service(reader, context.service.spec)
     is_usable = partner is not None and is_global(partner) == is_global(context.service)
     tasks = reader.find(Task, service_id=partner.id) if partner and is_usable else ()
-    return pods.decide(context, tasks, partner.first_open_version if partner else 0)
+    return pods.decide(context, tasks)
 
 
 def decide_update(reader: StoreReader, context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:

@@ -35,7 +35,7 @@ from orch_manager.state import task_states
 from orch_manager.state.volume_copies import stays_with_volumes
 from orch_model.services import restart
 from orch_model.services.canary import has_canary
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_model.services.moves import ARRIVING, LEAVING
 from orch_model.services.pods import keeps_partner
@@ -76,7 +76,7 @@ class Slots:
         if self.updated is None or slot in self.updated:
             return False
         node = self.context.nodes.get(slot) if isinstance(slot, str) else None
-        constraints = tuple(self.context.service.previous_spec.task.placement.constraints)
+        constraints = constraints_of(self.context.service.previous_spec.task)
         return node is None or not first_violated(constraints, node)
 
     def version_of(self, slot: Slot) -> int:
@@ -180,7 +180,7 @@ def eligible_nodes(service: Service, nodes: Mapping[str, Node]) -> list[str]:
 
 def is_eligible(service: Service, node: Node) -> bool:
     """Returns whether a node accepts tasks and satisfies a service's constraints."""
-    constraints = tuple(service.spec.task.placement.constraints)
+    constraints = constraints_of(service.spec.task)
     return not task_states.unschedulable_reason(node) and not first_violated(constraints, node)
 
 
@@ -199,7 +199,7 @@ def target_nodes(context: ServiceContext) -> set[str]:
 def _constraint_problem(task: Task, context: ServiceContext) -> str:
     """Returns why a global task's node violates the service's current constraints, or an empty string."""
     node = context.nodes.get(task.node_id)
-    broken = first_violated(tuple(context.service.spec.task.placement.constraints), node) if node is not None else ""
+    broken = first_violated(constraints_of(context.service.spec.task), node) if node is not None else ""
     return f"node {node.description.hostname or node.id} does not meet {broken}" if node is not None and broken else ""
 
 

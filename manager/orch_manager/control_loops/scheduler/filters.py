@@ -10,15 +10,13 @@ from typing import Final
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
 from orch_model.access import privileges
-from orch_model.access.grants import grants_of
 from orch_model.compatibility import is_older_than, required_protocol
 from orch_model.devices import claim
 from orch_model.generic_resources import demands
 from orch_model.images.platforms import ImagePlatform, can_run, has_variant, normal_architecture
-from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.runs import awaits_start, is_pinned
 from orch_model.templates.placeholders import NodeFacts, hostname_problem, task_hostname
 from orch_model.volumes.drivers import missing_plugin
@@ -49,8 +47,6 @@ class Requirements:
     #: The task is a container for one node that takes its devices later, when it is started.
     defers_devices: bool = False
     privileges: tuple[str, ...] = ()
-    grants: tuple[str, ...] = ()
-    stack: str = ""
     networks: tuple[str, ...] = ()
     volume_plugin: str = ""
     #: The lowest agent protocol version, and the feature that requires it.
@@ -72,7 +68,7 @@ class Requirements:
             generic=demands(reserved.generic),
             devices=tuple(task.spec.container.device_requests),
             defers_devices=is_pinned(task) and awaits_start(task),
-            constraints=tuple(placement.constraints),
+            constraints=constraints_of(task.spec),
             preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
             platforms=tuple((each.os, each.architecture, each.variant) for each in placement.platforms),
             ports=() if is_pinned(task) and awaits_start(task) else tuple(host_ports(task.endpoint.ports)),
@@ -81,8 +77,6 @@ class Requirements:
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
             privileges=privileges.required_by_task(task),
-            grants=grants_of(task.spec),
-            stack=task.service_labels.get(NAMESPACE_LABEL, ""),
             protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
             networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
@@ -146,7 +140,7 @@ def _version(requirements: Requirements, info: NodeInfo) -> str:
 def _policy(requirements: Requirements, info: NodeInfo) -> str:
     if not requirements.privileges:
         return ""
-    refused = info.policy.with_grants(requirements.stack, requirements.grants).first_refused(requirements.privileges)
+    refused = privileges.first_denied(info.node.description.denied_privileges, requirements.privileges)
     return f"{refused} not allowed" if refused else ""
 
 

@@ -16,12 +16,11 @@ from orch_manager.control_loops.scheduler.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
 from orch_manager.state.faults import attempt, replay
-from orch_manager.state.objects import cluster_rules
 from orch_manager.state.volume_copies import expected_volumes
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
-from orch_model.services.constraints import first_violated
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.pods import partner_of
 from orch_model.services.runs import awaits_start
 from orch_proto import defaults
@@ -67,7 +66,7 @@ class Scheduler:
 
     def reset(self, reader: StoreReader) -> None:
         """Rebuilds the resource usage of every node."""
-        self._nodes, self._quotas = NodeSet(cluster_rules(reader)), QuotaLedger()
+        self._nodes, self._quotas = NodeSet(), QuotaLedger()
         self._pending, self._unplaced, self._crowded_out = {}, {}, {}
         replay(self.observe, [*reader.all(Node), *reader.all(VolumeCopy), *reader.all(Service), *reader.all(Task)])
 
@@ -77,7 +76,6 @@ class Scheduler:
         if kind is Task:
             self._observe_task(object_id, old, new if isinstance(new, Task) else None)
         elif isinstance(new, Cluster):
-            self._nodes.set_cluster_rules(new.spec.policy)
             self._retry()  # a quota may have been raised
         elif isinstance(new, Node):
             self._nodes.put_node(new)
@@ -129,7 +127,7 @@ class Scheduler:
         """Returns whether a task may create bind sources. Nodes that are down or drained count: they may have them."""
         if not any(mount.bind.create_on_only_node for mount in task.spec.container.mounts):
             return False
-        constraints = tuple(task.spec.placement.constraints)
+        constraints = constraints_of(task.spec)
         return all(
             info.node.id == task.node_id or first_violated(constraints, info.node)
             for info in self._nodes.infos.values()

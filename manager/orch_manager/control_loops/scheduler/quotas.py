@@ -12,45 +12,39 @@ from functools import cache, partial
 from orch_manager.control_loops.scheduler.placement import Placement
 from orch_manager.control_loops.scheduler.volumes import VolumeIndex
 from orch_manager.state import task_states
-from orch_manager.state.faults import attempt, tolerate
-from orch_manager.state.quotas import (
-    Usage,
-    all_quotas,
-    charged_memory_bytes,
-    exceeded_reason,
-    lacks_memory_limit,
-    owner_name,
-)
+from orch_manager.state.faults import attempt
+from orch_manager.state.owners import all_teams
+from orch_manager.state.quotas import Usage, charged_memory_bytes, exceeded_reason, lacks_memory_limit
 from orch_manager.state.volume_copies import is_at_limit, local_volumes
 from orch_manager.store.schema import Kind
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import prefix_covers
+from orch_model.access.teams import has_quota
 from orch_model.services.modes import Slot, slot_of
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Node, Refusal, Task
-from orch_proto.specs_pb2 import Quota
+from orch_proto.specs_pb2 import Team
 
 
 class _Account:
     """The tasks on nodes that count against one quota."""
 
-    def __init__(self, quota: Quota) -> None:
-        self.quota = quota
+    def __init__(self, team: Team) -> None:
+        self.team = team
         self.stopping: set[str] = set()
         self._used = Usage()
         self._memory_by_slot: dict[tuple[str, Slot], list[int]] = {}
         self._charges: dict[str, tuple[tuple[str, Slot], int]] = {}
 
     def refusal_reason(self, task: Task, *, lacks_volumes: bool) -> str:
-        if lacks_memory_limit(self.quota, task.spec):
-            return f"the quota for {self.quota.prefix}* requires a memory limit"
+        if lacks_memory_limit(self.team, task.spec):
+            return f"the quota of team {self.team.name} requires a memory limit"
         if lacks_volumes:
-            return f"the quota for {self.quota.prefix}* allows no further volumes; ask an admin to remove unused ones"
+            return f"the quota of team {self.team.name} allows no further volumes; ask an admin to remove unused ones"
         # The message omits usage figures, because each new message rewrites all waiting tasks.
         slot = self._memory_by_slot.get((task.service_id, slot_of(task)), [])
         after = self._used - _slot_usage(slot) + _slot_usage([*slot, charged_memory_bytes(task.spec)])
-        is_over = exceeded_reason(self.quota, self._used, after)
-        return f"the quota for {self.quota.prefix}* is used up (see orch quota ls)" if is_over else ""
+        is_over = exceeded_reason(self.team, self._used, after)
+        return f"the quota of team {self.team.name} is used up (see orch team ls)" if is_over else ""
 
     def add(self, task: Task) -> None:
         key, memory_bytes = self._charges[task.id] = (task.service_id, slot_of(task)), charged_memory_bytes(task.spec)
@@ -84,7 +78,7 @@ class QuotaLedger:
     """The usage of every quota. It is brought up to date with what has changed whenever tasks need a node."""
 
     def __init__(self) -> None:
-        self._accounts: list[_Account] = []
+        self._accounts: dict[str, _Account] = {}
         self._changed: dict[Kind, set[str]] = {Task: set(), Node: set()}
 
     def observe(self, kind: Kind, object_id: str) -> None:
@@ -102,15 +96,13 @@ class QuotaLedger:
         has_all_volumes = cache(partial(is_at_limit, reader))
 
         def admit(task: Task) -> None:
-            accounts, is_new = self._accounts_of(reader, task), not all(map(volumes.copies, local_volumes(task)))
-            for account in accounts:
-                lacks_volumes = is_new and has_all_volumes(account.quota.prefix)
+            if account := self._accounts.get(task.team):
+                lacks_volumes = not all(map(volumes.copies, local_volumes(task))) and has_all_volumes(task.team)
                 if reason := account.refusal_reason(task, lacks_volumes=lacks_volumes):
                     refusals = [Refusal(filter="quota", reason=reason)]
                     waiting.append(Placement(task, "", reason, awaits_stop=bool(account.stopping), refusals=refusals))
                     return
-            self.observe(Task, task.id)  # it may not get a node
-            for account in accounts:
+                self.observe(Task, task.id)  # it may not get a node
                 account.add(task)
             admitted.append(task)
 
@@ -120,20 +112,19 @@ class QuotaLedger:
             attempt(task, admit, task)
         return admitted, waiting
 
-    def _accounts_of(self, reader: StoreReader, task: Task) -> list[_Account]:
-        name = owner_name(reader, task)
-        return [account for account in self._accounts if prefix_covers(account.quota.prefix, name)]
-
     def _update(self, reader: StoreReader) -> None:
         task_ids = self._changed[Task]
         task_ids.update(task.id for node_id in self._changed[Node] for task in reader.find(Task, node_id=node_id))
-        if (quotas := all_quotas(reader)) != [account.quota for account in self._accounts]:
-            self._accounts, task_ids = list(map(_Account, quotas)), {task.id for task in reader.all(Task)}
+        limited = {name: team for name, team in all_teams(reader).items() if has_quota(team)}
+        if limited != {name: account.team for name, account in self._accounts.items()}:
+            self._accounts = {name: _Account(team) for name, team in limited.items()}
+            task_ids = {task.id for task in reader.all(Task)}
         self._changed = {Task: set(), Node: set()}
         for task_id in task_ids:
-            for account in self._accounts:
+            for account in self._accounts.values():
                 account.remove(task_id)
             task = reader.get(Task, task_id)
-            if task and is_on_node(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
-                for account in tolerate(task, self._accounts_of, reader, task) or ():
-                    account.add(task)
+            if task is None or task.team not in self._accounts:
+                continue
+            if is_on_node(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
+                self._accounts[task.team].add(task)

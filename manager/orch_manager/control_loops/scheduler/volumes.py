@@ -15,6 +15,7 @@ from orch_manager.state.volume_copies import (
     stays_with_volumes,
     volume_sources,
 )
+from orch_model.services.constraints import constraints_of
 from orch_model.services.modes import is_global
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Service, Task, VolumeCopy
@@ -77,7 +78,7 @@ class VolumeIndex:
         if service is None or service.pending_delete or is_global(service) or not stays_with_volumes(service.spec.task):
             return
         spec = service.spec.task
-        self._by_service[service_id] = user = User(frozenset(volume_sources(spec)), tuple(spec.placement.constraints))
+        self._by_service[service_id] = user = User(frozenset(volume_sources(spec)), constraints_of(spec))
         for volume in user.volumes:
             self._users.setdefault(volume, {})[service_id] = user
 

@@ -106,9 +106,7 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
     with suppress(OrchError):  # The node may have been removed.
         stored = await backend.client.nodes.get(node.id)
         node, address = NodeFacts.of(stored), stored.status.address
-    networks = {
-        each.id: as_shown(each, backend.principal.stack_prefix) for each in await backend.client.networks.list()
-    }
+    networks = {each.id: as_shown(each, backend.principal.team) for each in await backend.client.networks.list()}
     references = [
         task.status.image_id or task.spec.container.image_digest or task.spec.container.image for task in tasks
     ]

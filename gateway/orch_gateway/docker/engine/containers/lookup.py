@@ -13,7 +13,7 @@ from orch_docker.container_state import is_restarting, is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
-from orch_model.access.stack_prefix import prefix_covers
+from orch_model.access.teams import starts_with_team, stated_name
 from orch_model.name_resolution import Names, best_matches, may_be_id, task_names
 from orch_model.services.modes import is_standalone
 from orch_model.services.runs import created_at_ms
@@ -48,9 +48,9 @@ def own_name(backend: Backend, name: str) -> str:
     While Compose replaces a container, it calls the new one ``ID_NAME``. No stack prefix covers that, so a user who is
     limited to one gets ``NAME_ID``.
     """
-    name, prefix = name.removeprefix("/"), backend.principal.stack_prefix
+    name, team = name.removeprefix("/"), stated_name(backend.principal.team)
     match = _TEMPORARY_NAME.fullmatch(name)
-    return f"{match[2]}_{match[1]}" if match and not prefix_covers(prefix, name) else name
+    return f"{match[2]}_{match[1]}" if match and team and not starts_with_team(name, team) else name
 
 
 async def find_container(backend: Backend, reference: str) -> Task:

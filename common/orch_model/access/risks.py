@@ -1,7 +1,4 @@
-"""Grants: the privileges that a service has because an administrator wrote it, or that a stack was given.
-
-This module judges and describes them. docs/guides/node-policy.md explains the rules.
-"""
+"""Judges and summarises privileges. docs/guides/privileges.md explains them."""
 
 from __future__ import annotations
 
@@ -19,17 +16,20 @@ from orch_model.access.privileges import (
     CDI,
     DEVICE,
     DEVICE_RULES,
-    HOST_NETWORK,
-    HOST_TRAFFIC,
+    DOCKER_API,
+    GPUS,
     PRIVILEGED,
     is_below,
     normal_path,
-    required_by_container,
     split_path,
 )
-from orch_proto.specs_pb2 import TaskSpec
 
+#: These are not worth reporting to an administrator who deploys them.
+ORDINARY_PRIVILEGES: Final = (f"{DOCKER_API}read", "bind-ro:/etc/localtime", "bind-ro:/etc/timezone")
 _ROOT: Final = frozenset({PRIVILEGED, "host-pid", DEVICE_RULES, ADMIN_SOCKET})
+_SAFE: Final = frozenset({GPUS, f"{DOCKER_API}read", f"{DOCKER_API}deploy"})
+#: All of a host's programs keep files or sockets in these.
+_COMMON_PATHS: Final = ("/tmp", "/var/tmp", "/var/log", "/var/log/journal", "/var/mail")  # noqa: S108
 #: Devices that give no access to disks or memory, by the start of their path.
 _PERIPHERALS: Final = tuple(
     f"/dev/{name}"
@@ -59,15 +59,16 @@ _PUBLIC_PATHS: Final = (
 _DEPTH: Final = 16
 
 
-def grants_of(task: TaskSpec) -> tuple[str, ...]:
-    """Returns the grants of an admitted spec.
-
-    0.1.0 recorded only ``host-network`` when an administrator also added the capabilities for that network.
-    Recording them now would replace the service's tasks.
-    """
-    if HOST_NETWORK not in task.grants:
-        return tuple(task.grants)
-    return tuple(sorted({*task.grants, *HOST_TRAFFIC.intersection(required_by_container(task.container))}))
+def is_safe_for_team(privilege: str) -> bool:
+    """Returns whether a privilege in normal form is known to keep a team's members away from other owners' objects."""
+    kind, path = split_path(privilege)
+    if kind == DEVICE:
+        return not amounts_to_root(privilege)
+    if not path:
+        return privilege in _SAFE
+    if kind == BIND_READ_ONLY and path in _PUBLIC_PATHS:
+        return True
+    return not amounts_to_root(BIND + path) and path not in _COMMON_PATHS
 
 
 def amounts_to_root(privilege: str) -> bool:
@@ -136,18 +137,3 @@ def _wider_rules(rule: str) -> set[str]:
     kind, path = split_path(rule)
     kinds = (kind, BIND) if kind == BIND_READ_ONLY else (kind,)
     return {each + directory for each in kinds for directory in ("/", *ancestors(path)) if path} - {rule}
-
-
-def risk_of(rules: Iterable[str]) -> str:
-    """Returns what a user who has these rules could do, as a clause that starts with a verb."""
-    rules = list(rules)
-    if dangerous := [rule for rule in rules if amounts_to_root(rule)]:
-        return f"become root on the nodes (through {', '.join(dangerous)})"
-    risks = []
-    if any(rule.startswith(BIND) for rule in rules):
-        risks.append("read and change all files in those directories, and leave setuid programs there")
-    elif any(rule.startswith(BIND_READ_ONLY) for rule in rules):
-        risks.append("read all files in those directories")
-    if HOST_NETWORK in rules:
-        risks.append("reach the services on the nodes' loopback, and pose as one that is down, such as the web page")
-    return ", and also ".join(risks) or "use those privileges in any container"

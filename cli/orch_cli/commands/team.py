@@ -1,0 +1,175 @@
+"""``orch team``: who may deploy which stacks, and what those may use."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from orch_cli.connection import connect, for_each
+from orch_cli.errors import EXIT_OK, UsageError, note, warn
+from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.units import format_memory
+from orch_compose.syntax.short_forms import parse_port_range
+from orch_model.access.privileges import normalize
+from orch_model.ingress.parsing import parse_host
+from orch_proto.control_pb2 import TeamChange, TeamSummary
+from orch_proto.specs_pb2 import Team
+from orch_support.text import is_decimal
+from orch_support.units import parse_size_bytes
+
+_UNLIMITED: Final = "unlimited"
+_DEFAULT: Final = "default"
+_TEAMS: Final = Listing(
+    columns=(("Name", "NAME"), ("Members", "MEMBERS"), ("Stacks", "STACKS"), ("Tasks", "TASKS"), ("Memory", "MEMORY")),
+    quiet="Name",
+)
+
+
+class _ListOption(NamedTuple):
+    """An option that adds to a list of a team. The same option with ``-rm`` removes from it."""
+
+    name: str
+    field: str
+    metavar: str
+    help: str
+    normalize: Callable[[str], str] = str
+
+
+_LISTS: Final = (
+    _ListOption(
+        "allow", "privileges", "PRIVILEGE", "allow a directory (bind:/srv/shop) or a privilege (gpus)", normalize
+    ),
+    _ListOption("domain", "domains", "DOMAIN", "allow routes for a host, or for all below '*.example.com'", parse_host),
+    _ListOption("network", "networks", "NETWORK", "let its services join another owner's network"),
+    _ListOption("constraint", "constraints", "CONSTRAINT", "keep its tasks and builds to nodes (node.role==worker)"),
+)
+
+
+def _configure_set(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "Settings that you leave out stay as they are."
+    parser.add_argument("name", metavar="TEAM", help="its stacks are named TEAM, TEAM-* and TEAM_*")
+    for option in _LISTS:
+        repeatable = partial(parser.add_argument, action="append", default=[], metavar=option.metavar)
+        repeatable(f"--{option.name}", help=f"{option.help}; repeatable")
+        repeatable(f"--{option.name}-rm", help=f"undo --{option.name}")
+    parser.add_argument("--ports", metavar="LIST", help=f"all ports that it may publish (443,8000-8099), or {_DEFAULT}")
+    parser.add_argument("--tasks", metavar="COUNT", help=f"total number of tasks, or {_UNLIMITED}")
+    parser.add_argument("--memory", metavar="SIZE", help=f"total of their memory limits (8G), or {_UNLIMITED}")
+    parser.add_argument("--adopt", action="store_true", help="give it the existing objects that have its names")
+    parser.add_argument(
+        "--except",
+        dest="kept",
+        action="append",
+        default=[],
+        metavar="STACK",
+        help="with --adopt, leave this stack to the administrators; repeatable",
+    )
+    parser.add_argument("--force", action="store_true", help="allow what makes its members administrators")
+
+
+async def _run_set(arguments: argparse.Namespace) -> int:
+    what = f"cannot set team {arguments.name}"
+    if arguments.kept and not arguments.adopt:
+        raise UsageError(what, "--except needs --adopt", "add it, or leave out --except")
+
+    def edit(team: Team) -> None:
+        try:
+            _edit_lists(team, arguments)
+            _edit_limits(team, arguments)
+        except ValueError as error:
+            raise UsageError(what, str(error), "see orch team set --help") from error
+
+    async with connect(arguments) as cluster:
+        change = await cluster.teams.set(
+            arguments.name, edit, adopt=arguments.adopt, kept=arguments.kept, force=arguments.force
+        )
+    _print_change(arguments.name, change, f"Team {arguments.name} now owns")
+    return EXIT_OK
+
+
+def _edit_lists(team: Team, arguments: argparse.Namespace) -> None:
+    for option in _LISTS:
+        values = getattr(team, option.field)
+        for value in map(option.normalize, getattr(arguments, f"{option.name}_rm")):
+            if value not in values:
+                raise ValueError(f"{value} is not among its {option.field} ({', '.join(values) or 'none'})")
+            values.remove(value)
+        values.extend(map(option.normalize, getattr(arguments, option.name)))
+
+
+def _edit_limits(team: Team, arguments: argparse.Namespace) -> None:
+    if arguments.tasks == _UNLIMITED:
+        team.ClearField("tasks")
+    elif arguments.tasks is not None:
+        if not is_decimal(arguments.tasks):
+            raise ValueError(f"{arguments.tasks!r} is not a valid number of tasks")
+        team.tasks = int(arguments.tasks)
+    if arguments.memory == _UNLIMITED:
+        team.ClearField("memory_bytes")
+    elif arguments.memory is not None:
+        team.memory_bytes = parse_size_bytes(arguments.memory)
+    if arguments.ports is not None:
+        team.ClearField("ports")
+    if arguments.ports not in (None, _DEFAULT):
+        for part in arguments.ports.split(","):
+            first, last = parse_port_range(part.strip())
+            team.ports.add(first=first, last=last)
+
+
+def _print_change(name: str, change: TeamChange, new_owner: str) -> None:
+    print(name, flush=True)
+    if change.transferred:
+        note(f"{new_owner} {', '.join(change.transferred)}.")
+    warn(*change.warnings)
+
+
+def _configure_rm(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("names", nargs="+", metavar="TEAM")
+    parser.add_argument("-f", "--force", action="store_true", help="give its stacks and services to the administrators")
+
+
+async def _run_rm(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+
+        async def remove(name: str) -> None:
+            _print_change(name, await cluster.teams.remove(name, force=arguments.force), "The administrators now own")
+
+        return await for_each(arguments.names, remove)
+
+
+def _row(summary: TeamSummary) -> dict[str, str]:
+    team = summary.team
+    most_memory = format_memory(team.memory_bytes) if team.HasField("memory_bytes") else _UNLIMITED
+    return {
+        "Name": team.name,
+        "Members": ", ".join(summary.members),
+        "Stacks": ", ".join(summary.stacks),
+        "Tasks": f"{summary.tasks} of {team.tasks if team.HasField('tasks') else _UNLIMITED}",
+        "Memory": f"{format_memory(summary.memory_bytes)} of {most_memory}",
+    }
+
+
+async def _run_ls(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        summaries = await cluster.teams.list()
+    print_listing(_TEAMS, [_row(summary) for summary in summaries], arguments)
+    return EXIT_OK
+
+
+def _configure_inspect(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="TEAM")
+
+
+async def _run_inspect(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        print(await cluster.teams.get(arguments.name))
+    return EXIT_OK
+
+
+SET: Final = CommandHandler(_configure_set, _run_set)
+LS: Final = CommandHandler(add_list_options, _run_ls)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -1,0 +1,76 @@
+"""The handle for teams."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Sequence
+
+from orch._connection.connection import Connection
+from orch._objects import repeat_if_out_of_date
+from orch_proto.control_pb2 import ListTeamsRequest, RemoveTeamRequest, SetTeamRequest, TeamChange, TeamSummary
+from orch_proto.specs_pb2 import Team
+from orch_rpc.errors import NotFound, rpc_errors
+
+
+class Teams:
+    """The teams, and what their services may use. Only administrators can change them."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    async def list(self) -> builtins.list[TeamSummary]:
+        """Returns the teams with their members, stacks and usage. A member of a team gets only that team."""
+        with rpc_errors("list the teams"):
+            return list((await self._connection.control.ListTeams(ListTeamsRequest())).teams)
+
+    async def get(self, name: str) -> TeamSummary:
+        """Returns one team. Raises `NotFound` if the caller can see none with that name."""
+        for summary in await self.list():
+            if summary.team.name == name:
+                return summary
+        raise NotFound(f"cannot find team '{name}'", "no team has this name", "list them with orch team ls")
+
+    async def set(
+        self,
+        name: str,
+        edit: Callable[[Team], object] | None = None,
+        *,
+        adopt: bool = False,
+        kept: Sequence[str] = (),
+        force: bool = False,
+    ) -> TeamChange:
+        """Creates or changes a team.
+
+        Args:
+            name: the team's name, such as ``shop``. It has the names ``shop``, ``shop-*`` and ``shop_*``.
+            edit: changes its allowance in place. It runs again after a concurrent change.
+            adopt: give it the administrators' objects that have its names.
+            kept: with `adopt`, the stacks and single services that stay with the administrators.
+            force: accept privileges that make its members administrators.
+
+        Raises:
+            InvalidArgument: a setting is not valid.
+            FailedPrecondition: it overlaps with another team, needs `adopt` or `force`, or a service would exceed it.
+        """
+
+        async def attempt() -> TeamChange:
+            previous = next((summary.team for summary in await self.list() if summary.team.name == name), None)
+            request = SetTeamRequest(
+                team=previous or Team(name=name), previous=previous, adopt=adopt, kept=kept, force=force
+            )
+            if edit is not None:
+                edit(request.team)
+            with rpc_errors(f"set the team {name}"):
+                return await self._connection.control.SetTeam(request)
+
+        return await repeat_if_out_of_date(attempt)
+
+    async def remove(self, name: str, *, force: bool = False) -> TeamChange:
+        """Removes a team, and gives its objects to the administrators.
+
+        Raises:
+            NotFound: there is no such team.
+            FailedPrecondition: it has members, or it has stacks or services and `force` is not set.
+        """
+        with rpc_errors(f"remove the team {name}"):
+            return await self._connection.control.RemoveTeam(RemoveTeamRequest(name=name, force=force))

@@ -1,0 +1,270 @@
+"""Keeps a team's specs to its own objects and its allowance, whoever writes them.
+
+A write of a spec, a change of a team and the conversion of old state all ask `Allowance`. So every stored spec and
+every unfinished task of a team fits, and nothing needs to be protected from its own team.
+"""
+
+from __future__ import annotations
+
+import copy
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from orch_manager.state.owners import all_teams, may_join, owner_by_name, owner_of, team_of
+from orch_manager.state.queries import label_of, name_of
+from orch_manager.state.volume_copies import volume_sources
+from orch_manager.store.schema import Kind
+from orch_manager.store.tables import StoreReader
+from orch_model.access.allowance import (
+    allows_host,
+    allows_privilege,
+    forbidden_settings,
+    format_ports,
+    lists_port,
+    required_of_team,
+)
+from orch_model.access.confinement import escalations
+from orch_model.access.image_scope import image_owner
+from orch_model.access.privileges import ADMIN_SOCKET, required_by_container, required_to_mount
+from orch_model.access.risks import fewest_rules, rule_for
+from orch_model.access.task_access import socket_access
+from orch_model.access.teams import ADMINISTRATORS, name_owner
+from orch_model.images.image_mounts import all_images
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.network.features import required_features
+from orch_model.services.modes import is_standalone, mention
+from orch_model.services.pods import partner_of
+from orch_model.services.secret_variables import secret_references
+from orch_model.volumes.anonymous import creator_key
+from orch_model.volumes.drivers import FileSystem, is_local_driver
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Volume
+from orch_proto.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec, Team, VolumeSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, NetworkAttachmentConfig, PortConfig
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import Denial, PermissionDenied
+
+
+class Excess(NamedTuple):
+    """Something in a spec that its team may not use."""
+
+    #: Completes "it uses ...".
+    what: str
+    #: The option of `orch team set` that would allow it, and its value. Empty if there is none.
+    option: str = ""
+    value: str = ""
+    denial: Denial = Denial.SCOPE
+
+
+class Allowance:
+    """Finds what resolved specs have beyond a team's objects and allowance.
+
+    Args:
+        reader: the cluster state.
+        team: the name of the team.
+        new_networks: the networks that the same request creates, by ID.
+        new_services: the names of the services that the same request writes.
+    """
+
+    def __init__(
+        self,
+        reader: StoreReader,
+        team: str,
+        new_networks: Mapping[str, NetworkSpec] | None = None,
+        new_services: Collection[str] = (),
+    ) -> None:
+        self._reader = reader
+        self._team = team_of(reader, team)
+        self._new_networks = new_networks or {}
+        self._new_services = new_services
+
+    def check(self, specs: Iterable[Any], what: str) -> None:
+        """Checks specs of any kind. The administrators' specs pass.
+
+        Raises:
+            PermissionDenied: it names everything that is missing, and the command that allows it.
+        """
+        if not self._team.name:
+            return
+        found = {_mention(spec): excesses for spec in specs if (excesses := list(self.excesses(spec)))}
+        if not found:
+            return
+        everything = [excess for excesses in found.values() for excess in excesses]
+        current_call().privileges = tuple(fewest_rules(item.value for item in everything if item.option == "--allow"))
+        why = "; ".join(describe_excesses(subject, excesses) for subject, excesses in found.items())
+        advice = "leave that out, or have an admin run it under a name that is not the team's"
+        if command := allowing_command(self._team, everything):
+            advice = f"leave that out, or have an admin run: {command}"
+        raise PermissionDenied(
+            what, f"it exceeds what team {self._team.name} may use: {why}", advice, denial=everything[0].denial
+        )
+
+    def excesses(self, spec: Any) -> Iterator[Excess]:
+        """Yields what the spec of a service, network, secret, config or volume has too much."""
+        yield from self._labels(spec.annotations.labels)
+        if isinstance(spec, ServiceSpec):
+            yield from self._service(spec)
+        elif isinstance(spec, NetworkSpec):
+            yield from self._network(spec)
+        elif isinstance(spec, VolumeSpec):
+            yield from self._volume(spec)
+        else:
+            yield from _settings(escalations(spec))
+
+    def task_excesses(self, spec: TaskSpec) -> Iterator[Excess]:
+        """Yields what the spec of a task has too much."""
+        if foreign := list(self._foreign_objects(spec)):
+            yield from foreign  # Its privileges would reveal the options of another owner's volume.
+            return
+        needs = network_needs(self._reader, spec, self._new_networks)
+        yield from self._privileges(required_of_team(spec.container, needs))
+        yield from _settings(forbidden_settings(spec))
+        access = socket_access(spec.container)
+        if access is not None and access.team not in ("", self._team.name, self._team.former_prefix):
+            yield Excess(f"a Docker socket for {access.team}", denial=Denial.PRIVILEGES)
+
+    def _service(self, spec: ServiceSpec) -> Iterator[Excess]:
+        yield from self.task_excesses(spec.task)
+        yield from _settings(escalations(spec))
+        for name in (partner_of(spec.task), *(item.service for item in spec.depends_on)):
+            if name and name not in self._new_services and not self._has_name(Service, name):
+                yield Excess(f"service {name}")
+        for route in spec.endpoint.routes:
+            yield from self._content(Secret, route.certificate_id)
+            if not allows_host(self._team, route.host):
+                yield Excess(f"the host {route.host}", "--domain", route.host)
+        yield from self._ports(spec.endpoint.ports)
+
+    def _ports(self, ports: Iterable[PortConfig]) -> Iterator[Excess]:
+        """Yields the ports that the team may not choose. Those that the cluster assigns are always allowed."""
+        for port in (item.published_port for item in ports):
+            if not port or lists_port(self._team, port):
+                continue
+            if any(lists_port(other, port) for other in all_teams(self._reader).values()):
+                yield Excess(f"port {port} of another team")
+            elif self._team.ports or port < defaults.LIMITED_USER_FIRST_PORT:
+                yield Excess(f"port {port}", "--ports", str(port))
+
+    def _network(self, spec: NetworkSpec) -> Iterator[Excess]:
+        required = required_by_container(ContainerSpec(), required_features(spec))
+        yield from self._privileges(required)
+        rest = copy.deepcopy(spec)
+        if required:
+            rest.ClearField("driver")
+            rest.ClearField("driver_options")
+        yield from _settings(escalations(rest))
+
+    def _volume(self, spec: VolumeSpec) -> Iterator[Excess]:
+        rest = copy.deepcopy(spec)
+        is_mounted = spec.driver_options and is_local_driver(spec.driver)
+        if is_mounted and (required := required_to_mount(FileSystem.parse(spec.driver_options))):
+            yield from self._privileges(required)
+            rest.ClearField("driver_options")
+        yield from _settings(escalations(rest))
+
+    def _privileges(self, required: Iterable[str]) -> Iterator[Excess]:
+        for privilege in map(rule_for, required):
+            if not allows_privilege(self._team, privilege):
+                yield Excess(privilege, "" if privilege == ADMIN_SOCKET else "--allow", privilege, Denial.PRIVILEGES)
+
+    def _foreign_objects(self, spec: TaskSpec) -> Iterator[Excess]:
+        container = spec.container
+        yield from self._labels(container.labels)
+        for secret in secret_references(container):
+            yield from self._content(Secret, secret.secret_id)
+        for config in container.configs:
+            yield from self._content(Config, config.config_id)
+        for attachment in spec.networks:
+            yield from self._attachment(attachment)
+        for mount in container.mounts:
+            yield from self._labels(mount.volume.labels)
+            if mount.type == MOUNT_TYPE_VOLUME and mount.source and not self._has_volume(mount.source):
+                yield Excess(f"volume {mount.source}")
+        for source in all_images(container):
+            if image_owner(all_teams(self._reader), source.image) not in (ADMINISTRATORS, self._team.name):
+                yield Excess(f"image {source.image} of another team")
+
+    def _content(self, kind: Kind, object_id: str) -> Iterator[Excess]:
+        """Checks a secret or config. One that is not stored is new in the same stack, or is gone."""
+        item = self._reader.get(kind, object_id)
+        if item is not None and owner_of(item) != self._team.name:
+            yield Excess(f"{label_of(kind)} {name_of(item)}")
+
+    def _attachment(self, attachment: NetworkAttachmentConfig) -> Iterator[Excess]:
+        network = self._reader.get(Network, attachment.target)
+        if network is None or network.team == self._team.name:
+            return
+        if not may_join(self._team, network):
+            yield Excess(f"network {name_of(network)}", "--network", name_of(network))
+        for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
+            yield Excess(f"the fixed address {address} on the shared network {name_of(network)}")
+
+    def _labels(self, labels: Mapping[str, str]) -> Iterator[Excess]:
+        """Checks the label of a stack, because filters, short service names and metrics rely on it."""
+        stack = labels.get(NAMESPACE_LABEL)
+        if stack is not None and not self._has_name(Stack, stack):
+            yield Excess(f"the label {NAMESPACE_LABEL}={stack}")
+
+    def _has_name(self, kind: Kind, name: str) -> bool:
+        return owner_by_name(self._reader, kind, name) == self._team.name
+
+    def _has_volume(self, source: str) -> bool:
+        if key := creator_key(source):
+            # An anonymous volume passes from one container to the next.
+            containers = filter(is_standalone, self._reader.find(Service, team=self._team.name))
+            return any(item.id == key or source in volume_sources(item.spec.task) for item in containers)
+        start, placeholder, _ = source.partition("{{")
+        if not placeholder:
+            return self._has_name(Volume, source)
+        # A placeholder can expand to anything, so the team must have every name that starts like this one.
+        return (
+            name_owner(all_teams(self._reader), source) == self._team.name
+            and not any(entry.startswith(start) for entry in self._team.reserved_names)
+            and all(
+                item.team == self._team.name for item in self._reader.all(Volume) if name_of(item).startswith(start)
+            )
+        )
+
+
+def network_needs(reader: StoreReader, spec: TaskSpec, new_networks: Mapping[str, NetworkSpec]) -> Iterator[str]:
+    """Yields the features that a task's networks need. `new_networks` has those that are not stored yet, by ID."""
+    for attachment in spec.networks:
+        network = reader.get(Network, attachment.target)
+        yield from required_features(network.spec if network else new_networks.get(attachment.target, NetworkSpec()))
+
+
+def describe_excesses(subject: str, excesses: Iterable[Excess]) -> str:
+    """Returns a clause such as "service shop_web uses host-network, port 80"."""
+    return f"{subject} uses {', '.join(dict.fromkeys(excess.what for excess in excesses))}"
+
+
+def allowing_command(team: Team, excesses: Sequence[Excess]) -> str:
+    """Returns the command that allows a team all these things, or an empty string if there is none."""
+    if not all(excess.option for excess in excesses):
+        return ""
+
+    def values(option: str) -> list[str]:
+        return sorted({excess.value for excess in excesses if excess.option == option})
+
+    options = [("--allow", rule) for rule in fewest_rules(values("--allow"))]
+    options += [(option, value) for option in ("--domain", "--network") for value in values(option)]
+    if ports := values("--ports"):
+        options.append(("--ports", ",".join(filter(None, [format_ports(team), *ports]))))
+    return shlex.join(["orch", "team", "set", team.name, *(word for pair in options for word in pair)])
+
+
+def set_team_constraints(spec: TaskSpec, team: Team) -> None:
+    """Gives a spec the placement constraints of its team."""
+    if spec.placement.team_constraints != team.constraints:  # An assignment would add an empty placement.
+        spec.placement.team_constraints[:] = team.constraints
+
+
+def _settings(forbidden: Iterable[str]) -> Iterator[Excess]:
+    return (Excess(what, denial=Denial.PRIVILEGES) for what in forbidden)
+
+
+def _mention(spec: Any) -> str:
+    if isinstance(spec, ServiceSpec):
+        return mention(spec)
+    return f"{spec.DESCRIPTOR.name.removesuffix('Spec').lower()} {spec.annotations.name}"

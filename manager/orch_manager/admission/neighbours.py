@@ -1,0 +1,102 @@
+"""Keeps what a request adds for a team from crowding out other owners, and warns administrators who rely on a team."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Collection, Iterable, Iterator
+
+from orch_manager.control_loops.allocator.planning import cluster_range_check
+from orch_manager.state.objects import used_ids
+from orch_manager.state.owners import all_teams, owner_by_name
+from orch_manager.state.queries import label_of, name_of
+from orch_manager.store.tables import StoreReader
+from orch_model.access.allowance import directories_of
+from orch_model.access.image_scope import image_owner
+from orch_model.access.privileges import paths_overlap
+from orch_model.access.risks import source_directory
+from orch_model.images.image_mounts import all_images
+from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.network.published_ports import PortIndex, host_port_of
+from orch_model.services.modes import mention
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Volume
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
+from orch_rpc.errors import PermissionDenied
+
+
+def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSpec], what: str) -> None:
+    """Leaves room in the nodes' port tables, and refuses the ports of other owners.
+
+    In host mode, a pending task could otherwise take a port when its owner restarts.
+
+    Raises:
+        PermissionDenied: the specs add too many ports, or one that is taken.
+    """
+    if not team or not any(spec.endpoint.ports for spec in specs):
+        return
+    before = {name_of(item): len(item.spec.endpoint.ports) for item in reader.find(Service, team=team)}
+    total = sum((before | {spec.annotations.name: len(spec.endpoint.ports) for spec in specs}).values())
+    if total > max(defaults.LIMITED_USER_PORTS, sum(before.values())):
+        why = f"team {team} may publish {defaults.LIMITED_USER_PORTS} ports in total, and would have {total}"
+        raise PermissionDenied(what, why, "publish fewer ports")
+    foreign, current = PortIndex(), set()
+    for service in reader.all(Service):
+        for port in (*service.endpoint.ports, *service.spec.endpoint.ports):
+            if service.team == team:
+                current.add((name_of(service), host_port_of(port)))
+            elif port.published_port:
+                foreign.add(host_port_of(port), service.id)
+    for spec in specs:
+        for port in spec.endpoint.ports:
+            is_new = port.published_port and (spec.annotations.name, host_port_of(port)) not in current
+            if is_new and any(foreign.clashes(host_port_of(port))):
+                why = f"{mention(spec)}: port {port.published_port} is published by a service outside team {team}"
+                raise PermissionDenied(what, why, "publish another port")
+
+
+def check_team_subnets(reader: StoreReader, team: str, spec: NetworkSpec, what: str) -> None:
+    """Checks the subnets of a new network, which all routers make unreachable for other networks.
+
+    Raises:
+        PermissionDenied: one would cut off other stacks from addresses outside the cluster.
+    """
+    if not team or spec.driver in DIRECT_DRIVERS:
+        return
+    for subnet in (pool.subnet for pool in spec.ipam.pools if pool.subnet):
+        if not cluster_range_check(reader)(ipaddress.ip_network(subnet, strict=False)):
+            why = (
+                f"team {team} cannot give network {spec.annotations.name} the subnet {subnet}: it is outside the "
+                "cluster's address pools or overlaps a node's route, so other stacks would lose these addresses"
+            )
+            raise PermissionDenied(what, why, "leave out the subnet, or have an admin create and share the network")
+
+
+def reliance_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[str]:
+    """Returns one warning for each team whose members control something that the administrators' specs use."""
+    if not all_teams(reader):
+        return []
+    uses: dict[str, list[str]] = {}
+    for spec in specs:
+        for owner, thing in _used_things(reader, spec):
+            if owner:
+                uses.setdefault(owner, []).append(f"{thing} (used by {spec.annotations.name})")
+    return [f"the members of team {team} control {', '.join(sorted(set(uses[team])))}" for team in sorted(uses)]
+
+
+def _used_things(reader: StoreReader, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yields the owner and a description of each object and each directory of a team that a spec uses."""
+    teams, container = all_teams(reader), spec.task.container
+    for object_id in used_ids(spec):
+        if item := reader.get(Network, object_id) or reader.get(Secret, object_id) or reader.get(Config, object_id):
+            yield item.team, f"{label_of(type(item))} {name_of(item)}"
+    for source in all_images(container):
+        yield image_owner(teams, source.image), f"image {source.image}"
+    for mount in container.mounts:
+        if mount.type == MOUNT_TYPE_VOLUME and mount.source:
+            yield owner_by_name(reader, Volume, mount.source), f"volume {mount.source}"
+        elif mount.type == MOUNT_TYPE_BIND:
+            for team in teams.values():
+                for path, may_write in directories_of(team):
+                    if may_write and paths_overlap(path, source_directory(mount.source)):
+                        yield team.name, f"directory {path}"

@@ -1,0 +1,65 @@
+"""Who owns an object: a team, or the administrators. See decision 95.
+
+The owner is stored when the object is created. A member of a stack gets the stack's owner, and any other object that
+of its name. Only `orch_manager.teams` changes an owner afterwards.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.access.teams import ADMINISTRATORS, Teams, default_network_name, name_owner, team_with_name
+from orch_model.labels import NAMESPACE_LABEL
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import Team
+
+#: The objects that a team can own.
+Owned = Stack | Service | Task | Network | Secret | Config | Volume
+
+
+def all_teams(reader: StoreReader) -> Teams:
+    """Returns the cluster's teams."""
+    return cluster_of(reader).teams
+
+
+def team_of(reader: StoreReader, owner: str) -> Team:
+    """Returns the allowance of an owner. For the administrators it is empty, with no quota or constraint."""
+    return all_teams(reader).get(owner) or Team(name=owner)
+
+
+def owner_of(item: StoreObject) -> str:
+    """Returns the owner of a stored object."""
+    return item.team if isinstance(item, Owned) else ADMINISTRATORS
+
+
+def owner_by_name(reader: StoreReader, kind: Kind, name: str) -> str:
+    """Returns the owner of the object with a name or, if there is none, who would own a new one outside a stack."""
+    if found := reader.find(kind, name=name):
+        return owner_of(found[0])
+    team = team_with_name(all_teams(reader), name)
+    # A team needs its default network, even if the administrators have kept the stack that has the team's name.
+    if team is not None and kind is Network and name == default_network_name(team.name):
+        return team.name
+    return name_owner(all_teams(reader), name)
+
+
+def owner_of_new(reader: StoreReader, kind: Kind, spec: Any) -> str:
+    """Returns who will own an object that is created on its own, rather than by a deploy."""
+    if kind is Service and (model := reader.get(Service, spec.task.standalone.like_service_id)):
+        return model.team
+    # A volume's data may exist without a record, so its label must not decide.
+    if kind is not Volume and (stack := stack_label(spec)):
+        return owner_by_name(reader, Stack, stack)
+    return owner_by_name(reader, kind, spec.annotations.name)
+
+
+def stack_label(spec: Any) -> str:
+    """Returns the stack that a spec's label names, or an empty string."""
+    return str(spec.annotations.labels.get(NAMESPACE_LABEL, ""))
+
+
+def may_join(team: Team, network: Network) -> bool:
+    """Returns whether a network is a team's own or is shared with it."""
+    return network.team == team.name or network.spec.annotations.name in team.networks

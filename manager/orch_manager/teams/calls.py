@@ -1,0 +1,245 @@
+"""Sets, lists and removes teams. A write changes the state first, and fails if the result does not fit."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from orch_manager.admission.allowance import describe_excesses
+from orch_manager.admission.neighbours import reliance_warnings
+from orch_manager.admission.quotas import check_new_quota, requested_usage
+from orch_manager.state.owners import all_teams, team_of
+from orch_manager.state.queries import name_of
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.transaction import Transaction
+from orch_manager.teams.stored_specs import fit_service, stored_excesses
+from orch_manager.teams.transfers import (
+    Named,
+    describe_object,
+    has_owners_socket,
+    reserve,
+    set_owner,
+    top_level_objects,
+    used_by,
+    volume_patterns,
+    with_members,
+)
+from orch_manager.teams.validation import overlaps, team_problems
+from orch_model.access.image_scope import ImageScope, repository_of
+from orch_model.access.privileges import normalize
+from orch_model.access.risks import is_safe_for_team
+from orch_model.access.teams import ADMINISTRATORS, starts_with_team, stated_team
+from orch_model.images.image_mounts import all_images
+from orch_proto import defaults
+from orch_proto.control_pb2 import RemoveTeamRequest, SetTeamRequest, TeamChange, TeamSummary
+from orch_proto.objects_pb2 import Cluster, Network, Service, Stack, Volume, VolumeCopy
+from orch_proto.specs_pb2 import ServiceSpec, Team
+from orch_rpc.access import is_admin
+from orch_rpc.callers import Caller
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfDate
+
+_UINT64_MAX: Final = 2**64 - 1
+#: How many objects an error names.
+_NAMED: Final = 20
+
+
+def list_teams(reader: StoreReader, caller: Caller) -> list[TeamSummary]:
+    """Returns the teams that a caller may see, by name."""
+    summaries = []
+    for name in sorted(filter(caller.may_see, all_teams(reader))):
+        used = requested_usage(reader, reader.find(Service, team=name))
+        summary = TeamSummary(
+            team=team_of(reader, name),
+            members=_members(reader, name) if is_admin(caller) else (),
+            stacks=sorted(map(name_of, reader.find(Stack, team=name))),
+            tasks=used.tasks,
+            memory_bytes=min(used.memory_bytes, _UINT64_MAX),
+        )
+        summaries.append(summary)
+    return summaries
+
+
+def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
+    """Creates a team, or replaces its allowance.
+
+    Raises:
+        InvalidArgument: a setting is not valid.
+        OutOfDate: the team has changed since the client read it.
+        NotFound: a network or a stack to keep does not exist.
+        FailedPrecondition: it overlaps with another team, needs `force` or `adopt`, or something would exceed it.
+    """
+    what = f"cannot set team {request.team.name}"
+    if problem := next(team_problems(request.team), ""):
+        raise InvalidArgument(what, problem)
+    old = all_teams(transaction).get(request.team.name) or Team()
+    if request.previous != old:
+        raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
+    team = _completed(request.team, old)
+    _check_settings(transaction, team, old, what)
+    change = TeamChange(warnings=_check_risks(team, old, what, force=request.force))
+    warned = reliance_warnings(transaction, _admin_specs(transaction))
+    if request.adopt:
+        change.transferred.extend(_adopt(transaction, team, request.kept, what))
+    elif not old.name and (existing := _existing(transaction, team.name)):
+        advice = "add --adopt to give them to the team, or choose another name"
+        raise FailedPrecondition(what, f"these already have its names: {_listed(existing)}", advice)
+    cluster = transaction.edit(Cluster, cluster_of(transaction).id)
+    cluster.teams[team.name].CopyFrom(team)
+    transaction.update(cluster)
+    change.warnings.extend(_fit_everything(transaction, what))
+    if request.adopt or _quota(team) != _quota(old):
+        check_new_quota(transaction, team, what)
+    for name in set(team.networks) - set(old.networks):
+        for network in transaction.find(Network, name=name):
+            transaction.update(copy_of(network))  # tells the team's watches of it
+    change.warnings.extend(
+        text for text in reliance_warnings(transaction, _admin_specs(transaction)) if text not in warned
+    )
+    return change
+
+
+def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamChange:
+    """Removes a team, and gives its objects to the administrators.
+
+    Raises:
+        NotFound: there is no such team.
+        FailedPrecondition: it has members, or it has services and `force` is not set.
+    """
+    name, what = request.name, f"cannot remove team {request.name}"
+    if name not in all_teams(transaction):
+        raise NotFound(what, "there is no such team", "see orch team ls")
+    if members := _members(transaction, name):
+        raise FailedPrecondition(what, "it has members", f"remove them first: orch cluster user rm {' '.join(members)}")
+    owned = [item for item in top_level_objects(transaction) if item.team == name]
+    running = [item for item in owned if isinstance(item, Stack | Service) and not item.pending_delete]
+    if running and not request.force:
+        advice = "remove them first, or add --force to give them to the administrators"
+        raise FailedPrecondition(what, f"it has {_listed(map(describe_object, running))}", advice)
+    services = transaction.find(Service, team=name)
+    change = TeamChange(transferred=_transfer(transaction, owned, ADMINISTRATORS, what))
+    cluster = transaction.edit(Cluster, cluster_of(transaction).id)
+    del cluster.teams[name]
+    transaction.update(cluster)
+    for service in services:
+        fit_service(transaction, transaction.edit(Service, service.id))
+    return change
+
+
+def _members(reader: StoreReader, name: str) -> list[str]:
+    team = team_of(reader, name)
+    return sorted(user.name for user in cluster_of(reader).users if stated_team(all_teams(reader), user.team) == team)
+
+
+def _admin_specs(reader: StoreReader) -> list[ServiceSpec]:
+    return [service.spec for service in reader.all(Service) if not service.team and not service.pending_delete]
+
+
+def _quota(team: Team) -> list[int | None]:
+    return [getattr(team, name) if team.HasField(name) else None for name in ("tasks", "memory_bytes")]
+
+
+def _completed(requested: Team, old: Team) -> Team:
+    """Returns a team in normal form, with the fields that the manager sets."""
+    team = copy.deepcopy(requested)
+    team.privileges[:] = sorted(set(map(normalize, team.privileges)))
+    for values in (team.domains, team.networks, team.constraints):
+        values[:] = sorted(set(values))
+    team.reserved_names[:] = old.reserved_names
+    team.reserved_images[:] = old.reserved_images
+    team.former_prefix = old.former_prefix
+    return team
+
+
+def _check_settings(reader: StoreReader, team: Team, old: Team, what: str) -> None:
+    others = [other for other in all_teams(reader).values() if other.name != team.name]
+    if not old.name and len(others) >= defaults.TEAMS:
+        raise FailedPrecondition(what, f"the limit is {defaults.TEAMS} teams", "remove one with orch team rm")
+    for other in others:
+        # Two prefixes of 0.1.0 may have shared ports.
+        if added := sorted(set(overlaps(team, other)) - set(overlaps(old, other))):
+            raise FailedPrecondition(what, added[0], f"choose another, or change team {other.name} first")
+    for name in sorted(set(team.networks) - set(old.networks)):
+        network = next(iter(reader.find(Network, name=name)), None)
+        if network is None or network.pending_delete:
+            raise NotFound(what, f"there is no network {name}", f"create it first: orch network create {name}")
+        if network.spec.ingress:
+            raise FailedPrecondition(what, f"every service without networks joins {name} already", "leave it out")
+
+
+def _check_risks(team: Team, old: Team, what: str, *, force: bool) -> list[str]:
+    unsafe = [item for item in team.privileges if item not in old.privileges and not is_safe_for_team(item)]
+    if not unsafe:
+        return []
+    risk = f"allowing {', '.join(unsafe)}: this makes the team's members administrators"
+    if not force:
+        advice = "run what needs it in a stack that is not the team's, or add --force if you trust them that far"
+        raise FailedPrecondition(what, risk, advice)
+    return [risk]
+
+
+def _existing(reader: StoreReader, team: str) -> set[str]:
+    """Describes what has a new team's names. Volumes and images need not have a record."""
+    found = {describe_object(item) for item in top_level_objects(reader) if starts_with_team(name_of(item), team)}
+    volumes = {item.volume for item in reader.all(VolumeCopy)}
+    for service in reader.all(Service):
+        volumes.update(volume_patterns(service.spec.task))
+        images = (repository_of(source.image) for source in all_images(service.spec.task.container))
+        found.update(f"image {name}" for name in images if not ImageScope(team).refusal(name))
+    return found | {f"volume {name}" for name in volumes if starts_with_team(name, team)}
+
+
+def _adopt(transaction: Transaction, team: Team, kept_names: Collection[str], what: str) -> list[str]:
+    """Gives a team what has its names, and replaces its reserved names. Describes what it gets."""
+    named = [item for item in top_level_objects(transaction) if starts_with_team(name_of(item), team.name)]
+    candidates = [item for item in named if not item.team]
+    kept: list[Named] = [
+        item for item in candidates if isinstance(item, Stack | Service) and name_of(item) in kept_names
+    ]
+    if missing := sorted(set(kept_names).difference(map(name_of, kept))):
+        why = f"{missing[0]} is not one of the administrators' stacks or services with the team's names"
+        raise NotFound(what, why, "see orch stack ls")
+    kept += used_by(transaction, kept, candidates)
+    # A stack with another name may have defined a volume with one of the team's.
+    stack_ids = {item.id for item in named}
+    kept += [item for item in transaction.all(Volume) if item.stack_id and item.stack_id not in stack_ids]
+    team.ClearField("reserved_names")
+    team.ClearField("reserved_images")
+    reserve(transaction, team, kept, [item for item in named if item not in kept])
+    return _transfer(transaction, [item for item in candidates if item not in kept], team.name, what)
+
+
+def _transfer(transaction: Transaction, items: Sequence[Named], owner: str, what: str) -> list[str]:
+    for item in items:
+        for member in with_members(transaction, item):
+            if isinstance(member, Service) and has_owners_socket(transaction, member):
+                why = f"{describe_object(member)} has a Docker socket, which cannot pass to another owner"
+                raise FailedPrecondition(what, why, "remove it first, and deploy it again afterwards")
+        set_owner(transaction, item, owner)
+    return sorted(map(describe_object, items))
+
+
+def _fit_everything(transaction: Transaction, what: str) -> list[str]:
+    """Checks the objects of all teams, since one team's ports and names are taken from the others. Returns warnings."""
+    owned = [
+        member for item in top_level_objects(transaction) if item.team for member in with_members(transaction, item)
+    ]
+    problems = [
+        describe_excesses(describe_object(item), excesses)
+        for item in owned
+        if not isinstance(item, Stack) and (excesses := stored_excesses(transaction, item))
+    ]
+    if problems:
+        advice = (
+            "allow that too, or change or remove what uses it and wait for its tasks to stop; "
+            "with --adopt, --except STACK leaves a stack to the administrators"
+        )
+        raise FailedPrecondition(what, f"this would not be allowed: {_listed(problems)}", advice)
+    return [warning for item in owned if isinstance(item, Service) for warning in fit_service(transaction, item)]
+
+
+def _listed(items: Iterable[str]) -> str:
+    ordered = sorted(items)
+    rest = f" and {len(ordered) - _NAMED} more" if len(ordered) > _NAMED else ""
+    return "; ".join(ordered[:_NAMED]) + rest

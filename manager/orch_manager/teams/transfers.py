@@ -1,0 +1,119 @@
+"""Moves objects between the administrators and a team. A stack always moves whole."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from orch_manager.state.objects import referenced_ids, used_ids
+from orch_manager.state.owners import Owned
+from orch_manager.state.queries import label_of, name_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_manager.teams.stored_specs import active_templates
+from orch_model.access.image_scope import repository_of
+from orch_model.access.task_access import socket_access
+from orch_model.access.teams import default_network_name, is_reserved, starts_with_team
+from orch_model.images.image_mounts import all_images
+from orch_model.services.modes import mention
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import TaskSpec, Team
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+
+#: The objects that have a name of their own.
+Named = Stack | Service | Network | Secret | Config | Volume
+_MEMBER_KINDS: Final[tuple[type[Service | Network | Secret | Config | Volume], ...]] = (
+    Service,
+    Network,
+    Secret,
+    Config,
+    Volume,
+)
+
+
+def top_level_objects(reader: StoreReader) -> list[Named]:
+    """Returns the stacks, and the objects that are in no stack."""
+    loose = [item for kind in _MEMBER_KINDS for item in reader.all(kind) if not reader.get(Stack, item.stack_id)]
+    return [*reader.all(Stack), *loose]
+
+
+def with_members(reader: StoreReader, item: Named) -> list[Named]:
+    """Returns an object, followed by its members if it is a stack."""
+    return [item, *(member for kind in _MEMBER_KINDS for member in reader.find(kind, stack_id=item.id))]
+
+
+def describe_object(item: Named) -> str:
+    """Returns the kind and the name, as in "stack shop"."""
+    return mention(item.spec) if isinstance(item, Service) else f"{label_of(type(item))} {name_of(item)}"
+
+
+def set_owner(transaction: Transaction, item: Named, owner: str) -> None:
+    """Gives an object, with its members and their tasks, to another owner. No task is replaced."""
+    for member in with_members(transaction, item):
+        parts: list[Owned] = [member, *transaction.find(Task, service_id=member.id)]
+        for part in parts:
+            edited = transaction.edit(type(part), part.id)
+            edited.team = owner
+            transaction.update(edited)
+
+
+def has_owners_socket(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service has a Docker socket whose rights are those of its owner. An open one keeps them."""
+    sockets = (socket_access(task.container) for task in active_templates(reader, service))
+    return any(access is not None and not access.team for access in sockets)
+
+
+def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named]) -> list[Named]:
+    """Returns those of some objects that are secrets, configs or volumes of certain stacks and services."""
+    ids, volumes = set[str](), set[str]()
+    for member in (member for item in users for member in with_members(reader, item)):
+        if isinstance(member, Service):
+            ids |= used_ids(member.spec) | used_ids(member.previous_spec)
+            for task in (*active_templates(reader, member), member.previous_spec.task):
+                ids |= referenced_ids(task)
+                volumes.update(volume_patterns(task))
+    return [
+        item
+        for item in among
+        if (isinstance(item, Secret | Config) and item.id in ids)
+        or (isinstance(item, Volume) and is_reserved(name_of(item), volumes))
+    ]
+
+
+def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Iterable[Named]) -> None:
+    """Adds to a team's reserved names what the objects that stay with the administrators need.
+
+    Args:
+        reader: the cluster state.
+        team: edited in place.
+        kept: top-level objects. Their names stay theirs even after a removal, as do their volumes and image names.
+        given: the top-level objects that the team has or gets.
+    """
+    names, images = set(team.reserved_names), set(team.reserved_images)
+    own = {name_of(item) for item in given} - {default_network_name(team.name)}
+    for item in kept:
+        start = f"{name_of(item)}_"
+        if isinstance(item, Stack) and not any(name.startswith(start) for name in own):
+            names.add(f"{start}*")
+            images.add(f"{start}*")
+        for member in with_members(reader, item):
+            names.add(name_of(member))
+            if isinstance(member, Service):
+                for task in (*active_templates(reader, member), member.previous_spec.task):
+                    names.update(volume_patterns(task))
+                    images.update(repository_of(source.image) for source in all_images(task.container))
+    team.reserved_names[:] = _fewest_entries(team, names)
+    team.reserved_images[:] = _fewest_entries(team, images)
+
+
+def volume_patterns(task: TaskSpec) -> list[str]:
+    """Returns the names of a task's volumes. One with a placeholder ends there, with "*"."""
+    sources = (mount.source for mount in task.container.mounts if mount.type == MOUNT_TYPE_VOLUME and mount.source)
+    return [re.sub(r"(?s)\{\{.*", "*", source) for source in sources]
+
+
+def _fewest_entries(team: Team, entries: set[str]) -> list[str]:
+    relevant = {entry for entry in entries if starts_with_team(entry, team.name)}
+    patterns = {entry for entry in relevant if entry.endswith("*")}
+    return sorted(entry for entry in relevant if not is_reserved(entry, patterns - {entry}))
