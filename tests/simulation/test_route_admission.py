@@ -390,7 +390,7 @@ async def test_limited_users_route_only_granted_domains(world: World) -> None:
     for host in ("shop.test", "myshop.test"):
         with pytest.raises(PermissionDenied, match="has not been granted"):
             await world.create("shop_solo", {"host": host, "port": 1}, user=SHOP)
-    many = ", ".join(f"h{number}.shop.test" for number in range(defaults.LIMITED_USER_HOSTS - 1))
+    many = ", ".join(f"h{number}.shop.test" for number in range(defaults.TEAM_HOSTS - 1))
     with pytest.raises(PermissionDenied, match="hosts in total"):
         await world.deploy("shop-dev", SHOP, web=web(many))
     for domain in ("*.test", "b.shop.test", "*.b.shop.test"):
@@ -525,7 +525,7 @@ async def test_an_attacker_does_not_fill_the_proxy_with_servers(world: World) ->
 async def test_an_automatic_rollback_evades_no_limit_and_no_grant(world: World) -> None:
     """The hosts that it could restore still count, and it leaves out those that are now granted to others."""
     settings = "deploy: {update_config: {failure_action: rollback}}"
-    first, second = (", ".join(f"h{n}.{name}.test" for n in range(defaults.LIMITED_USER_HOSTS)) for name in "ab")
+    first, second = (", ".join(f"h{n}.{name}.test" for n in range(defaults.TEAM_HOSTS)) for name in "ab")
     await world.grant(evil="*.test")
     await world.deploy("evil", EVIL, web=web(first, settings))
     await world.settle()

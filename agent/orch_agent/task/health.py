@@ -71,7 +71,7 @@ def plan_health(
 
     def interval(field: str, from_image: float | None, default_ms: int) -> float:
         # As in Docker, 0 is the default. Anyone can write an image, so it has the minimum of a limited user.
-        inherited_s = max(from_image or default_ms / 1000, defaults.LIMITED_USER_PROBE_MS / 1000)
+        inherited_s = max(from_image or default_ms / 1000, defaults.TEAM_PROBE_MS / 1000)
         return float(getattr(config, field)) / 1000 or inherited_s
 
     return HealthPlan(

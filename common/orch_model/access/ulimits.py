@@ -12,8 +12,8 @@ _ANY_VALUE: Final = frozenset(
 )
 #: Higher values let a process pin the node's memory or take priority over others; see getrlimit(2).
 _CEILINGS: Final = {
-    "memlock": defaults.LIMITED_USER_LOCKED_BYTES,
-    "msgqueue": defaults.LIMITED_USER_LOCKED_BYTES,
+    "memlock": defaults.TEAM_LOCKED_BYTES,
+    "msgqueue": defaults.TEAM_LOCKED_BYTES,
     "nice": 20,  # the lowest nice value is 20 minus the limit
     "nofile": 1 << 20,  # Linux's default for fs.nr_open
     "rtprio": 0,

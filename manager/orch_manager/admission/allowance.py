@@ -143,7 +143,7 @@ class Allowance:
                 continue
             if any(lists_port(other, port) for other in all_teams(self._reader).values()):
                 yield Excess(f"port {port} of another team")
-            elif self._team.ports or port < defaults.LIMITED_USER_FIRST_PORT:
+            elif self._team.ports or port < defaults.TEAM_FIRST_PORT:
                 yield Excess(f"port {port}", "--ports", str(port))
 
     def _network(self, spec: NetworkSpec) -> Iterator[Excess]:

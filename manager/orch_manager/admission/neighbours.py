@@ -37,8 +37,8 @@ def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSp
         return
     before = {name_of(item): len(item.spec.endpoint.ports) for item in reader.find(Service, team=team)}
     total = sum((before | {spec.annotations.name: len(spec.endpoint.ports) for spec in specs}).values())
-    if total > max(defaults.LIMITED_USER_PORTS, sum(before.values())):
-        why = f"team {team} may publish {defaults.LIMITED_USER_PORTS} ports in total, and would have {total}"
+    if total > max(defaults.TEAM_PORTS, sum(before.values())):
+        why = f"team {team} may publish {defaults.TEAM_PORTS} ports in total, and would have {total}"
         raise PermissionDenied(what, why, "publish fewer ports")
     foreign, current = PortIndex(), set()
     for service in reader.all(Service):

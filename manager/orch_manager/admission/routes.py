@@ -118,7 +118,7 @@ def _check_totals(
         )
         for loads in (stored.values(), (kept | written).values())
     )
-    limits = (defaults.LIMITED_USER_HOSTS, defaults.LIMITED_USER_ROUTES, defaults.LIMITED_USER_SERVERS)
+    limits = (defaults.TEAM_HOSTS, defaults.TEAM_ROUTES, defaults.TEAM_SERVERS)
     for noun, had, has, limit in zip(("hosts", "routes", "routes times tasks"), before, after, limits, strict=True):
         if has > max(limit, had):
             reason = f"team {request.team} may have {limit} {noun} in total, and would have {has}"

@@ -71,11 +71,11 @@ ROUTE_REDIRECTS: Final = _group.add("redirects in a row", 10, "count", "limit", 
 CERTIFICATE_SKEW_MS: Final = _group.add(
     "time before a route's own certificate becomes valid", 300_000, "ms", "limit", "the issuer's clock may be ahead"
 )
-LIMITED_USER_HOSTS: Final = _group.add(
+TEAM_HOSTS: Final = _group.add(
     "hosts that a team may route", 50, "count", "limit", "all stacks share the CA's rate limits"
 )
-LIMITED_USER_ROUTES: Final = _group.add("routes of a team", 256, "count", "limit", "all stacks share the proxy")
-LIMITED_USER_SERVERS: Final = _group.add(
+TEAM_ROUTES: Final = _group.add("routes of a team", 256, "count", "limit", "all stacks share the proxy")
+TEAM_SERVERS: Final = _group.add(
     "routes times tasks of a team", 2000, "count", "limit", "each is a server in every proxy"
 )
 PROXY_CROWD: Final = _group.add(

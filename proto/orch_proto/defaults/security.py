@@ -85,26 +85,26 @@ LIMIT_REPORT_INTERVAL_MS: Final = _group.add(
 
 _group = SettingGroup("Audit log and teams")
 TEAMS: Final = _group.add("teams", 1000, "count", "limit", "every node receives all of them")
-LIMITED_USER_PORTS: Final = _group.add(
+TEAM_PORTS: Final = _group.add(
     "ports that a team may publish", 1024, "count", "limit", "an eighth of a node's port table"
 )
-LIMITED_USER_FIRST_PORT: Final = _group.add(
+TEAM_FIRST_PORT: Final = _group.add(
     "lowest port of a team", 1024, "port", "default", "unprivileged; its allowance can list other ports"
 )
-LIMITED_USER_LOCKED_BYTES: Final = _group.add(
+TEAM_LOCKED_BYTES: Final = _group.add(
     "ulimits memlock and msgqueue of a team",
     8192 * KIB,
     "bytes",
     "limit",
     "Linux's default memlock",
 )
-LIMITED_USER_PROBE_MS: Final = _group.add(
+TEAM_PROBE_MS: Final = _group.add(
     "shortest health check interval of a team", 100, "ms", "limit", "the node starts each probe"
 )
-LIMITED_USER_BACKOFF_MS: Final = _group.add(
+TEAM_BACKOFF_MS: Final = _group.add(
     "lowest maximum restart backoff of a team", 1000, "ms", "limit", "each restart is a write"
 )
-LIMITED_USER_STOP_MS: Final = _group.add(
+TEAM_STOP_MS: Final = _group.add(
     "longest stop_delay, stop_grace_period and progress_deadline of a team",
     3_600_000,
     "ms",

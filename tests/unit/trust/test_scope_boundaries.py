@@ -116,7 +116,7 @@ def test_a_login_without_a_stack_does_not_replace_the_cluster_login() -> None:
 def test_a_limited_user_cannot_use_up_the_published_ports() -> None:
     """The nodes' port tables and the dynamic range serve all stacks. Ports count across the user's services."""
     state, full, extra = state_with(), service(), service("shop_extra")
-    for number in range(defaults.LIMITED_USER_PORTS):
+    for number in range(defaults.TEAM_PORTS):
         full.endpoint.ports.add(target_port=number + 1)
     state.put(Service(id="web", spec=full))
     StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", full))
