@@ -268,8 +268,13 @@ def _set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
             before, after = set(getattr(old, name)), set(getattr(new, name))
             changes += [f"add {item}" for item in sorted(after - before)]
             changes += [f"remove {item}" for item in sorted(before - after)]
-        elif name in ("ports", "tasks", "memory_bytes"):
-            changes.append(f"set its {name.removesuffix('_bytes')}")
+        elif name == "ports":
+            changes.append("set its ports")
+    # A limit of 0 differs from none.
+    if (old.HasField("tasks"), old.tasks) != (new.HasField("tasks"), new.tasks):
+        changes.append("set its tasks")
+    if (old.HasField("memory_bytes"), old.memory_bytes) != (new.HasField("memory_bytes"), new.memory_bytes):
+        changes.append("set its memory")
     if request.adopt:
         changes.append("adopt existing objects")
     text = f"{'change' if old.name else 'create'} {subject}"
