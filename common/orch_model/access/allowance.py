@@ -10,14 +10,13 @@ from orch_model.access.confinement import escalations
 from orch_model.access.privileges import (
     BIND,
     BIND_READ_ONLY,
-    CAPABILITY,
     DOCKER_API,
+    added_capabilities,
     covers,
     required_by_container,
     split_path,
 )
 from orch_model.ingress.rules import domain_covers
-from orch_model.services.container_settings import capability_name
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec, Team
 
 #: Every team has these.
@@ -31,8 +30,7 @@ def allows_privilege(team: Team, privilege: str) -> bool:
 
 def required_of_team(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
     """Works like `required_by_container`, but every added capability counts, not only the dangerous ones."""
-    capabilities = (CAPABILITY + capability_name(name) for name in container.cap_add)
-    return tuple(dict.fromkeys((*required_by_container(container, network_needs), *capabilities)))
+    return tuple(dict.fromkeys((*required_by_container(container, network_needs), *added_capabilities(container))))
 
 
 def forbidden_settings(task: TaskSpec) -> Iterator[str]:

@@ -92,10 +92,14 @@ _UNSAFE_DISK_OPTIONS: Final = (
 
 
 def required_by_task(task: Task) -> tuple[str, ...]:
-    """Returns the privileges that a task's container and networks need."""
-    return required_by_container(
-        task.spec.container, (need for attachment in task.networks for need in attachment.needs)
-    )
+    """Returns all privileges of a task that its team or its node could withhold."""
+    container, needs = task.spec.container, (need for attachment in task.networks for need in attachment.needs)
+    return tuple(dict.fromkeys((*required_by_container(container, needs), *added_capabilities(container))))
+
+
+def added_capabilities(container: ContainerSpec) -> list[str]:
+    """Returns a privilege for each entry of ``cap_add``. `required_by_container` has only the dangerous ones."""
+    return [CAPABILITY + capability_name(name) for name in container.cap_add]
 
 
 def required_by_container(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
