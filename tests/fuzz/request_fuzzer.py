@@ -78,34 +78,48 @@ def _is_in_service(path: FieldPath) -> bool:
 
 
 class Fuzzer:
-    """Runs cases. The world is replaced only after a case has changed it."""
+    """Runs cases. The world is replaced only after a case has changed it, or for another owner of the stack."""
 
     def __init__(self, stall_s: float) -> None:
         self._stall_s = stall_s
         self.outcomes: Counter[str] = Counter()
-        self._start: SharedLog | None = None
+        #: The log to start from, by whether a team owns the stack.
+        self._starts: dict[bool, SharedLog] = {}
         self._world: World | None = None
 
-    async def _fresh_world(self) -> World:
-        if self._start is None:
-            first = World()
-            await first.start()
-            request = control.ApplyStackRequest(spec=request_seeds.stack())
-            assert not (error := await first.call(Callers.LOCAL, "Control/ApplyStack", request)), error
+    async def _prepare(self) -> None:
+        first = World()
+        await first.start()
+        for has_team, method, request in (
+            (False, "Control/ApplyStack", control.ApplyStackRequest(spec=request_seeds.stack())),
+            (True, "Control/SetTeam", control.SetTeamRequest(team=request_seeds.team(), adopt=True, force=True)),
+        ):
+            error = await first.call(Callers.LOCAL, method, request)
+            assert not error, error
             await asyncio.sleep(1)
-            await first.stop()
-            assert not first.problems, first.problems
-            self._start = first.log
+            self._starts[has_team] = SharedLog()
+            self._starts[has_team].entries += first.log.entries
+        await first.stop()
+        assert not first.problems, first.problems
+
+    async def _fresh_world(self, *, has_team: bool) -> World:
+        if not self._starts:
+            await self._prepare()
+        if self._world is not None and has_team != (self._world.team() is not None):
+            await self._world.stop()
+            self._world = None
         if self._world is None:
-            self._world = World(self._start)
+            self._world = World(self._starts[has_team])
             await self._world.start()
         return self._world
 
     async def problems(self, case: Case, role: Callers) -> list[str]:
         """Runs a case, and returns what went wrong."""
         loop: Any = asyncio.get_running_loop()
+        # A team's allowance would refuse most extreme specs before the control loops or an agent see them.
+        is_admins_spec = role in Callers.ADMINS and case.method in _SERVICE_METHODS
         for _ in range(_STALL_ATTEMPTS):
-            world = await self._fresh_world()
+            world = await self._fresh_world(has_team=not is_admins_spec)
             _LOG.seek(_LOG.truncate(0))
             loop.longest_stall_s = 0.0
             try:
@@ -156,7 +170,7 @@ async def _reply_as_worker(world: World, message: Any, kind: str) -> None:
         query = NodeCall()
         answered = message.call_result.WhichOneof("result") or "volume_list"
         getattr(query, answered).SetInParent()
-        for role in (Callers.LIMITED, Callers.ADMIN):
+        for role in (Callers.DEPLOY, Callers.ADMIN):
             await world.call(role, "Control/CallNodes", control.CallNodesRequest(call=query))
         await world.call(
             Callers.ADMIN, "Control/Create", control.CreateRequest(spec={"service": request_seeds.service("a", 81)})
@@ -180,7 +194,7 @@ async def _exercise(world: World) -> None:
     await asyncio.sleep(6)
     await world.call(Callers.READ, "Control/ClusterInfo", control.ClusterInfoRequest())
     for kind in (SCHEMA[each].number for each in API_KINDS):
-        await world.call(Callers.LIMITED, "Control/List", control.ListRequest(kind=kind, paged=True))
+        await world.call(Callers.DEPLOY, "Control/List", control.ListRequest(kind=kind, paged=True))
     await world.stop()
 
 

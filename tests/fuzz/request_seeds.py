@@ -10,7 +10,7 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.objects_pb2 import NodeDescription
-from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec, Team
 from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_RUNNING, ObjectKind
 from request_fields import FieldPath, request_types
 
@@ -31,8 +31,6 @@ _ENTRIES: dict[str, Any] = {
     "preferences": {"spread_descriptor": "node.labels.zone"},
     "depends_on": {"service": "shop_db"},
     "pools": {"subnet": "10.9.0.0/24"},
-    "quotas": {"prefix": "shop"},
-    "stack_grants": {"stack": "shop", "privileges": ["bind:/opt"]},
     "filters": {"key": "label", "values": ["a=b"]},
 }
 #: The first entry of a list of strings or of a map.
@@ -44,8 +42,7 @@ _WORDS: dict[str, Any] = {
     "nameservers": ["192.0.2.53"],
     "device_cgroup_rules": ["c 1:3 r"],
     "sysctls": {"net.core.somaxconn": "1"},
-    "allow": ["bind:/opt"],
-    "deny": ["bind:/var"],
+    "denied_privileges": ["bind:/var"],
 }
 #: Replace the entry of `mounts` for the options of other types.
 _MOUNTS: dict[str, Any] = {
@@ -56,7 +53,7 @@ _MOUNTS: dict[str, Any] = {
 
 
 def service(name: str, port: int) -> ServiceSpec:
-    """Returns a service that a limited user may deploy."""
+    """Returns a service that a team may deploy."""
     container = {"image": "web:1", "env": ["A=b"], "args_set": True, "entrypoint_set": True, "entrypoint": ["web"]}
     task = {
         "container": container,
@@ -75,6 +72,14 @@ def stack() -> StackSpec:
     spec.configs.add(data=b"conf", templated=True).annotations.name = "shop_conf"
     spec.volumes.add().annotations.name = "shop_data"
     return spec
+
+
+def team() -> Team:
+    """Returns the team that owns the stack."""
+    ports = [{"first": 1024, "last": 1024}, {"first": 1025, "last": 9000}]
+    return Team(
+        name="shop", privileges=["bind:/srv", "cap:NET_ADMIN", "device:/dev/null"], domains=["*.test"], ports=ports
+    )
 
 
 def description() -> NodeDescription:
@@ -104,6 +109,12 @@ def seed(method: str, path: FieldPath, world: Any) -> Any:
             request.csr_pem, request.token, request.hostname = world.csr_pem, world.token, "new"
         case ca.IssueUserCertificateRequest():
             request.csr_pem, request.user, request.role = world.csr_pem, "dana", ca.USER_ROLE_DEPLOY
+            request.team = "shop"
+        case control.SetTeamRequest():
+            request.team.CopyFrom(team())
+            request.adopt = request.force = True
+            if world.team() is not None and names != ["team", "name"]:
+                request.previous.CopyFrom(world.team())
         case _:
             ParseDict(_simple(method, names[0]), request)
     _prepare(request, path)
@@ -122,7 +133,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/Rebalance": {"targets": ["shop"], "dry_run": True},
         "Control/PlanScale": {"scales": [{"service": "shop_web", "replicas": 2}]},
         "Control/PlanUpdate": {"kind": "OBJECT_KIND_SERVICE", "id": "shop_web", "restart": True},
-        "Control/ShareNetwork": {"network": "shop_net", "team": "blog"},
+        "Control/RemoveTeam": {"name": "shop", "force": True},
         "Control/SetLogin": {"login": {"registry": "127.0.0.1:9", "username": "ann", "password": "pw"}},
         "Control/AddDestination": {"url": "http://127.0.0.1:9/hook"},
         "Control/CallNodes": {"call": {"volume_list": {}}},

@@ -29,6 +29,7 @@ from orch_manager.clock import IdSource
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state.faults import faulted_objects
+from orch_manager.state.owners import all_teams
 from orch_manager.store.schema import unwrap
 from orch_model.access.certificate_roles import CertificateRole
 from orch_model.access.paths import path_problems
@@ -38,7 +39,7 @@ from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
 from orch_proto.daemon_pb2 import InitClusterRequest
 from orch_proto.objects_pb2 import Cluster, Node, Task
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER, Team
 from orch_rpc.access import Callers
 from orch_rpc.authorization import Authorization
 from orch_rpc.callers import UserRole, act_as
@@ -63,8 +64,7 @@ _CERTIFICATES = {
 _USERS = {
     Callers.LOCAL: (),
     Callers.ADMIN: act_as("anna", UserRole.ADMIN),
-    Callers.DEPLOY: act_as("dave", UserRole.DEPLOY),
-    Callers.LIMITED: act_as("lim", UserRole.DEPLOY, "shop"),
+    Callers.DEPLOY: act_as("dave", UserRole.DEPLOY, "shop"),
     Callers.READ: act_as("rita", UserRole.READ),
 }
 ROLES = (*_USERS, *_CERTIFICATES)
@@ -189,6 +189,9 @@ class World:
 
     def task_id(self) -> str:
         return next(task.id for task in self._assigned.values() if task.desired_state == types.TASK_STATE_RUNNING)
+
+    def team(self) -> Team | None:
+        return all_teams(self.store).get("shop")
 
     def spec_of(self, kind: str) -> Any:
         return (self.store.get(Node, WORKER) or Node()).spec if kind == "node" else self.store.all(Cluster)[0].spec

@@ -5,18 +5,28 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from orch_consensus.engine import ConsensusEngine, Observer, StateMachine
 from orch_manager.clock import IdSource
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state import task_states
+from orch_manager.state.owners import all_teams
 from orch_manager.store.schema import unwrap
 from orch_manager.store.watch import Watch
+from orch_manager.teams.calls import set_team
 from orch_model.services.modes import is_global, slot_of
-from orch_proto.control_pb2 import ApplyStackRequest, RemoveStackRequest, ScaleServicesRequest, ServiceScale
+from orch_proto.control_pb2 import (
+    ApplyStackRequest,
+    RemoveStackRequest,
+    ScaleServicesRequest,
+    ServiceScale,
+    SetTeamRequest,
+)
 from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Task
-from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec, Team
 from simulation.agents import Behaviour, SimulatedAgent
 from simulation.invariants import Invariants
 from simulation.memory_engine import MemoryEngine, SharedLog
@@ -162,6 +172,12 @@ class SimulatedCluster:
         """Scales a service."""
         scales = [ServiceScale(service=name, replicas=replicas)]
         await self.manager.control._objects.scale(ScaleServicesRequest(scales=scales))
+
+    async def set_team(self, name: str = "shop", **allowance: Any) -> list[str]:
+        """Creates a team or replaces its allowance, and returns the warnings. It adopts the objects with its names."""
+        team, previous = Team(name=name, **allowance), all_teams(self.store).get(name)
+        request = SetTeamRequest(team=team, previous=previous, adopt=previous is None, force=True)
+        return list((await self.store.update(partial(set_team, request), reason="set team")).warnings)
 
     # ---- convergence ---------------------------------------------------------------------------------
 

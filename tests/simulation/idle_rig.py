@@ -61,9 +61,9 @@ class Routed(Cluster):
             assert not self.is_idle
             await asyncio.sleep(1)
 
-    async def traffic(self, prefix: str = "", name: str = "") -> list[RouteTraffic]:
+    async def traffic(self, team: str = "", name: str = "") -> list[RouteTraffic]:
         async def call() -> list[RouteTraffic]:
-            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=prefix))
+            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=team))
             return list((await self.manager.control.ListTraffic(ListTrafficRequest(service=name), None)).routes)
 
         return await asyncio.create_task(call())

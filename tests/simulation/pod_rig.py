@@ -14,7 +14,7 @@ from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.callers import LOCAL
 from simulation.cluster import service, stack
-from simulation.grant_rig import GrantCluster
+from simulation.team_rig import TeamCluster
 from simulation.virtual_time import run
 
 
@@ -28,7 +28,7 @@ def member(name: str, partner: str = "", *, replicas: int = 2, memory_mib: int =
     return spec
 
 
-class PodCluster(GrantCluster):
+class PodCluster(TeamCluster):
     def live(self, name: str) -> list[Task]:
         tasks = (task for task in self.store.all(Task) if task.service_name == f"shop_{name}")
         return sorted(filter(task_states.should_run, tasks), key=slot_of)

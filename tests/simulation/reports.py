@@ -16,16 +16,16 @@ from orch_rpc.callers import Caller, CallerKind, UserRole
 from simulation.cluster import SimulatedCluster
 
 
-async def read(cluster: SimulatedCluster, prefix: str = "", **options: Any) -> list[ClusterEvent]:
+async def read(cluster: SimulatedCluster, team: str = "", **options: Any) -> list[ClusterEvent]:
     async def call() -> list[ClusterEvent]:
-        calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=prefix))
+        calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=team))
         return [event async for event in cluster.manager.control._events.events(EventsRequest(**options))]
 
     return [event for event in await asyncio.create_task(call()) if event.action]
 
 
-async def story(cluster: SimulatedCluster, prefix: str = "", **options: Any) -> list[str]:
-    events = await read(cluster, prefix, min_level=EVENT_LEVEL_CHANGE, **options)
+async def story(cluster: SimulatedCluster, team: str = "", **options: Any) -> list[str]:
+    events = await read(cluster, team, min_level=EVENT_LEVEL_CHANGE, **options)
     return [f"{event.object_name} {describe_event(event)}" for event in events]
 
 

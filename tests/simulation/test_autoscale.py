@@ -21,7 +21,6 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, DiffStackRequest, ListTrafficRequest, Spec, UpdateRequest
 from orch_proto.dispatcher_pb2 import CpuReport, Heartbeat, RouteCounts, TrafficReport
-from orch_proto.objects_pb2 import Cluster as ClusterObject
 from orch_proto.objects_pb2 import Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.authorization import calling_as
@@ -96,9 +95,9 @@ class Loaded(Cluster):
     async def grow(self, load: float = 3.9) -> None:
         assert (await self.counts_during(80 + 2 * self.warm_up_s, load))[-1] == math.ceil(load)
 
-    async def reasons(self, prefix: str = "") -> list[str]:
+    async def reasons(self, team: str = "") -> list[str]:
         async def call() -> list[str]:
-            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=prefix))
+            calling_as(Caller(CallerKind.USER, "bob", user_role=UserRole.READ, team=team))
             return list((await self.manager.control.ListTraffic(ListTrafficRequest(), None)).autoscaling.values())
 
         return await asyncio.create_task(call())
@@ -252,13 +251,8 @@ def test_a_stack_rollback_undoes_only_the_new_settings() -> None:
 def test_a_quota_counts_the_maximum() -> None:
     """Growth needs no further admission, of a sharer either."""
 
-    def limit(transaction: Transaction) -> None:
-        item = transaction.edit(ClusterObject, "cluster")
-        item.spec.quotas.add(prefix="shop", tasks=5)
-        transaction.update(item)
-
     async def scenario(cluster: Loaded) -> None:
-        await cluster.store.update(limit, reason="quota")
+        await cluster.set_team(tasks=5, domains=[HOST])
         for spec in (scaled(most=6), with_sharer(scaled(most=3))):
             with pytest.raises(PolicyRefusal, match="quota"):
                 await cluster.apply(spec)

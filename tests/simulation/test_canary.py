@@ -21,9 +21,9 @@ from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.task_counts import count_tasks
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
+from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest
 from orch_proto.objects_pb2 import Stack, Task
-from orch_proto.specs_pb2 import ClusterSpec, Quota, StackSpec
+from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 from simulation.agents import SimulatedAgent
 from simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
@@ -328,9 +328,7 @@ def test_a_full_quota_leaves_room_for_a_canary(replicas: int) -> None:
 
     async def scenario() -> None:
         async with deployed(version(1, replicas)) as cluster:
-            quota = Spec(cluster=ClusterSpec(quotas=[Quota(prefix="shop", tasks=replicas)]))
-            update = UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id="cluster", spec=quota)
-            await cluster.manager.control.Update(update, None)
+            await cluster.set_team(tasks=replicas, domains=[route.host for route in cluster.web.spec.endpoint.routes])
             await cluster.deploy(version(2, replicas))
             assert serving(cluster) == {1: max(1, replicas - 1), 2: 1}
             await request(cluster, promote=True)

@@ -289,7 +289,7 @@ async def test_a_certificate_outlives_its_route_but_not_its_directory(world: Wor
 
 
 def test_orders_and_kept_certificates_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A prefix cannot use up the cluster's orders, whatever its stacks are called."""
+    """One owner cannot use up the cluster's orders, whatever its stacks are called."""
     monkeypatch.setattr(defaults, "ACME_NEW_ORDERS", 6)
     monkeypatch.setattr(defaults, "ACME_KEPT_CERTIFICATES", 2)
 

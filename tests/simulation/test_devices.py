@@ -28,8 +28,6 @@ def test_one_gpu_serves_one_task_at_a_time(order: UpdateOrder.ValueType) -> None
         cluster = JobCluster(1, nodes=2)
         for name in ("0", "GPU-a"):
             cluster.agents[0].description.devices.add(name=f"nvidia.com/gpu={name}", hardware=["c 195:0"])
-        for agent in cluster.agents:
-            agent.description.policies.append("gpus")
         await cluster.start()
         try:
             await asyncio.sleep(1)
@@ -63,7 +61,6 @@ def test_a_container_that_starts_without_a_node_waits_for_its_device(constraint:
     async def main() -> None:
         cluster = JobCluster(1, nodes=1)
         cluster.agents[0].description.devices.add(name="nvidia.com/gpu=0", hardware=["c 195:0"])
-        cluster.agents[0].description.policies.append("gpus")
         await cluster.start()
         try:
             await asyncio.sleep(1)

@@ -30,11 +30,12 @@ TRACEBACK = "Traceback (most recent call last):\nKeyError: 'hunter2'"
 
 @asynccontextmanager
 async def shop(directory: Path, replicas: int = 2) -> AsyncIterator[SimulatedCluster]:
-    """Runs a cluster in which eve has deployed a stack."""
+    """Runs a cluster in which eve has deployed a stack of team shop."""
     cluster = SimulatedCluster(1)
     cluster.state_dir = directory
     await cluster.start()
-    calling_as(Caller(CallerKind.USER, "eve", user_role=UserRole.DEPLOY), "Control/ApplyStack")
+    await cluster.set_team()
+    calling_as(Caller(CallerKind.USER, "eve", user_role=UserRole.ADMIN), "Control/ApplyStack")
     await cluster.apply(stack(service("web", replicas)))
     await cluster.converge()
     await asyncio.sleep(1)
@@ -96,8 +97,8 @@ def test_output_outlives_its_task_and_stays_private(tmp_path: Path) -> None:
             assert (event.output, event.failure, event.author) == (TRACEBACK, types.FAILURE_REASON_EXIT_CODE, "")
             assert describe_event(event) == f"failed on {event.attributes['node_name']}: exit code 1"
             assert (event.object_id, event.attributes["version"]) == (task.id, "1")
-            for prefix in ("sho", "shop_web", "shop-test", "other"):
-                kinds = {event.kind for event in await read(cluster, prefix)}
+            for team in ("sho", "shop_web", "shop-test", "other"):
+                kinds = {event.kind for event in await read(cluster, team)}
                 assert kinds == {types.OBJECT_KIND_CLUSTER, types.OBJECT_KIND_NODE}
 
     run(scenario())
@@ -234,7 +235,7 @@ def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("prefix", "wanted", "flood"),
+    ("team", "wanted", "flood"),
     [
         ("shop", {}, "other"),
         ("shop", {"service": ["shop_web"]}, "shop_db"),
@@ -247,7 +248,7 @@ def test_events_do_not_grow_with_their_objects(tmp_path: Path) -> None:
     ],
 )
 def test_a_read_does_not_search_the_events_of_others(
-    tmp_path: Path, prefix: str, wanted: dict[str, list[str]], flood: str
+    tmp_path: Path, team: str, wanted: dict[str, list[str]], flood: str
 ) -> None:
     """The work of a read does not grow with the events of another service."""
     filters = [{"key": key, "values": values} for key, values in wanted.items()]
@@ -259,6 +260,7 @@ def test_a_read_does_not_search_the_events_of_others(
             others = [ClusterEvent(position=number, object_name=flood, action="new") for number in range(1, 20_000)]
             for each in others:
                 each.attributes["service"] = flood
+                each.team = "shop" if flood.startswith("shop") else ""
                 each.timestamp_unix_ms = 2**50
 
             def fill(database: EventDatabase) -> None:
@@ -267,7 +269,7 @@ def test_a_read_does_not_search_the_events_of_others(
                 database._sql.set_progress_handler(lambda: steps.append(1), 1000)
 
             await recorder.use(fill)
-            assert await read(cluster, prefix, last=1000, filters=filters)
+            assert await read(cluster, team, last=1000, filters=filters)
             assert len(steps) < 20
 
     run(scenario())

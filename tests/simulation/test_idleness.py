@@ -225,6 +225,7 @@ def test_the_figures_of_all_nodes_add_up_by_version() -> None:
     """They cause no write, are hidden from other tenants, and go with their route."""
 
     async def scenario(cluster: Routed) -> None:
+        await cluster.set_team(domains=[HOST])
         await asyncio.sleep(5)
         cluster.count("node0", requests=45, in_flight=2)
         cluster.count("node0", spec_version=1, requests=45, in_flight=2)

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from orch_manager.authorization.scope import StackScope
+from orch_manager.authorization.scope import TeamScope
 from orch_manager.control.logins import list_logins, remove_login, set_login
 from orch_manager.store.schema import API_KINDS, KINDS, SCHEMA
 from orch_model.labels import NAMESPACE_LABEL
@@ -143,12 +143,13 @@ def test_a_new_stack_does_not_inherit_the_login_of_a_removed_one() -> None:
     run(scenario())
 
 
-def test_a_user_with_a_prefix_sees_and_removes_only_own_logins() -> None:
+def test_a_deployer_sees_and_removes_only_own_logins() -> None:
     """The cluster's login is not among them."""
 
     async def scenario() -> None:
         async with with_logins() as cluster:
-            user, check = Caller(CallerKind.USER, "ci", "cluster", UserRole.DEPLOY, "shop"), StackScope(cluster.store)
+            await cluster.set_team()
+            user, check = Caller(CallerKind.USER, "ci", "cluster", UserRole.DEPLOY, "shop"), TeamScope(cluster.store)
             check(user, "Control/ApplyStack", shop(LOGIN))
             check(user, "Control/ListLogins", control.ListLoginsRequest())
             check(user, "Control/RemoveLogin", control.RemoveLoginRequest(registry=HUB, stack="shop"))

@@ -3,28 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import random
 from contextlib import suppress
 
 import pytest
-from orch_manager.authorization.protection import Protection
 
-from orch_manager.authorization.scope import check_again
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
-from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import desired_tasks
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec
-from orch_rpc.authorization import calling_as
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, StackSpec
 from orch_rpc.callers import LOCAL
-from orch_rpc.errors import FailedPrecondition, OrchError, PermissionDenied
+from orch_rpc.errors import FailedPrecondition, OrchError
 from simulation.cluster import stack
-from simulation.grant_rig import DEPLOYER, LIMITED, SERVICE
 from simulation.pod_rig import PodCluster, member, simulate, simulated
+from simulation.team_rig import SERVICE
 
 pytestmark = pytest.mark.slow
 
@@ -169,49 +164,6 @@ async def test_members_come_and_go(cluster: PodCluster) -> None:
     await cluster.remove("shop")
     await cluster.converge()
     assert not cluster.store.all(Task)
-
-
-@pytest.mark.parametrize("privilege", ["protected", "unconfined"])
-def test_a_pod_is_no_way_into_a_service(privilege: str) -> None:
-    """Whoever cannot enter one member cannot join, change or enter the others, whichever came first."""
-    user = DEPLOYER if privilege == "protected" else LIMITED
-
-    async def create(cluster: PodCluster, caller: object, spec: ServiceSpec) -> None:
-        await cluster.call(caller, "Create", control.CreateRequest(spec={"service": spec}))  # type: ignore[arg-type]
-
-    async def scenario(cluster: PodCluster) -> None:
-        plain, app = member("vpn"), member("app", "vpn")
-        vpn = copy.deepcopy(plain)
-        vpn.task.container.privileges.privileged = privilege == "protected"
-        vpn.task.container.sysctls["net.ipv4.ip_forward"] = "1"
-        await cluster.deploy(user, stack(plain, app))
-        await create(cluster, user, member("spy", "vpn"))
-        with pytest.raises(FailedPrecondition, match="shop_spy in its pod can reach"):
-            await cluster.deploy(LOCAL, stack(vpn, app))
-        await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop_vpn"))
-        await asyncio.sleep(2)
-        with pytest.raises(FailedPrecondition, match="shop_app, shop_spy in its pod can reach"):
-            await cluster.deploy(LOCAL, stack(vpn))
-        await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop_spy"))
-        await cluster.settle(vpn, app)
-
-        with pytest.raises(PermissionDenied, match="in a pod with service shop_"):
-            await create(cluster, user, member("spy", "app"))
-        changed = cluster.stored("shop_app")
-        changed.task.container.image = "spy:1"
-        with pytest.raises(PermissionDenied, match="in a pod with service shop_vpn"):
-            await cluster.update(user, "shop_app", spec={"service": changed})
-        task = cluster.live("app")[0]
-        calling_as(user, "Control/Exec")
-        with pytest.raises(PermissionDenied, match="in a pod with"):  # noqa: PT012 -- the two checks of an exec
-            check_again(cluster.store, control.ExecRequest(start={"target": task.id}))
-            Protection(cluster.store, user).check_entry(task)
-        stranger = member("spy", "vpn")
-        stranger.annotations.labels[NAMESPACE_LABEL] = "shop2"
-        with pytest.raises(FailedPrecondition, match="not a service of the same stack"):
-            await create(cluster, user, stranger)
-
-    simulate(scenario)
 
 
 def random_stack(rng: random.Random, is_global: bool) -> StackSpec:  # noqa: FBT001

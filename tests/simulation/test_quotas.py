@@ -15,7 +15,7 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest, CallNodesRequest, CreateRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Node, Service, Task
-from orch_proto.specs_pb2 import ClusterSpec, Quota, ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, PolicyRefusal
@@ -32,10 +32,6 @@ def sized(replicas: int, memory_mib: int, name: str = "web") -> ServiceSpec:
 class QuotaCluster(SimulatedCluster):
     async def update(self, kind: types.ObjectKind.ValueType, name: str, **fields: Any) -> None:
         await self.manager.control.Update(UpdateRequest(kind=kind, id=name, **fields), None)
-
-    async def set_quota(self, prefix: str = "shop", **limits: int) -> None:
-        spec = ClusterSpec(quotas=[Quota(prefix=prefix, **limits)])
-        await self.update(types.OBJECT_KIND_CLUSTER, "cluster", spec=Spec(cluster=spec))
 
     async def settled(self, state: types.TaskState.ValueType = task_states.RUNNING) -> list[Task]:
         await asyncio.sleep(10)
@@ -61,7 +57,7 @@ async def test_every_request_is_checked(cluster: QuotaCluster) -> None:
     for memory_mib in (200, 50):
         await cluster.apply(stack(sized(2, memory_mib)))
         await cluster.converge()
-    await cluster.set_quota(tasks=2, memory_bytes=100 * MIB)
+    await cluster.set_team(tasks=2, memory_bytes=100 * MIB)
     await cluster.settled()
     everywhere, job, global_job = (sized(0, 10, "other") for _ in range(3))
     getattr(everywhere.mode, "global").SetInParent()
@@ -82,7 +78,7 @@ async def test_every_request_is_checked(cluster: QuotaCluster) -> None:
         cluster.update(types.OBJECT_KIND_SERVICE, "shop_web", spec=Spec(service=sized(2, 51))),
         cluster.update(types.OBJECT_KIND_SERVICE, "shop_web", rollback=True),
     ):
-        with pytest.raises(PolicyRefusal, match=r"quota for shop\*"):
+        with pytest.raises(PolicyRefusal, match="quota of team shop"):
             await request
     assert cluster.store.all(Service) == before
     await cluster.apply(stack(service("web", 5, stack="blog"), name="blog"))
@@ -92,7 +88,7 @@ async def test_every_request_is_checked(cluster: QuotaCluster) -> None:
 @simulated
 async def test_concurrent_deploys(cluster: QuotaCluster) -> None:
     """Of several simultaneous deploys that each fit alone, only one succeeds."""
-    await cluster.set_quota(tasks=3)
+    await cluster.set_team(tasks=3)
     deploys = (
         cluster.apply(stack(service("web", 2, stack=name), name=name)) for name in ("shop-1", "shop-2", "shop-3")
     )
@@ -104,7 +100,7 @@ async def test_concurrent_deploys(cluster: QuotaCluster) -> None:
 @simulated
 async def test_updates_under_a_full_quota(cluster: QuotaCluster) -> None:
     """Updates in either order, and moving memory between replicas, finish when the quota has no spare room."""
-    await cluster.set_quota(tasks=2, memory_bytes=100 * MIB)
+    await cluster.set_team(tasks=2, memory_bytes=100 * MIB)
     await cluster.apply(stack(sized(2, 50)))
     await cluster.converge()
     for order in (types.UPDATE_ORDER_STOP_FIRST, types.UPDATE_ORDER_START_FIRST):
@@ -121,7 +117,7 @@ async def test_updates_under_a_full_quota(cluster: QuotaCluster) -> None:
 @simulated
 async def test_a_growing_global_service(cluster: QuotaCluster) -> None:
     """When more nodes qualify, the extra tasks wait until the quota is raised."""
-    await cluster.set_quota(tasks=2)
+    await cluster.set_team(tasks=2)
     spec = service("web", 0)
     getattr(spec.mode, "global").SetInParent()
     spec.task.placement.constraints.append("node.labels.web==yes")
@@ -130,15 +126,15 @@ async def test_a_growing_global_service(cluster: QuotaCluster) -> None:
         node.spec.annotations.labels["web"] = "yes"
         await cluster.store.update(lambda transaction: transaction.update(node), reason="test")  # noqa: B023
     (waiting,) = await cluster.settled(task_states.PENDING)
-    assert "quota for shop*" in waiting.status.message
-    await cluster.set_quota(tasks=3)
+    assert "quota of team shop" in waiting.status.message
+    await cluster.set_team(tasks=3)
     await cluster.converge()
 
 
 @simulated
 async def test_a_slow_update_does_not_free_memory(cluster: QuotaCluster) -> None:
     """Memory that old tasks still hold cannot be given to another service, not even by resizing its tasks."""
-    await cluster.set_quota(memory_bytes=310 * MIB)
+    await cluster.set_team(memory_bytes=310 * MIB)
     await cluster.apply(stack(sized(3, 100), sized(1, 10, "other")))
     await cluster.converge()
     slow = sized(3, 10)
@@ -151,20 +147,20 @@ async def test_a_slow_update_does_not_free_memory(cluster: QuotaCluster) -> None
 
 @simulated
 async def test_unusable_quotas_are_refused(cluster: QuotaCluster) -> None:
-    """A quota must have a valid prefix and leave room for the existing services."""
+    """A quota must belong to a valid team and leave room for the existing services."""
     await cluster.apply(stack(service("web", 2)))
-    with pytest.raises(InvalidArgument, match="not a valid stack prefix"):
-        await cluster.set_quota("shop*", tasks=5)
+    with pytest.raises(InvalidArgument, match="not a valid team name"):
+        await cluster.set_team("shop*", tasks=5)
     with pytest.raises(FailedPrecondition, match="2 are needed"):
-        await cluster.set_quota(tasks=0)
+        await cluster.set_team(tasks=0)
     with pytest.raises(FailedPrecondition, match="shop_web has no memory limit"):
-        await cluster.set_quota(memory_bytes=MIB)
+        await cluster.set_team(memory_bytes=MIB)
 
 
 @simulated
-async def test_the_copies_of_a_prefix_are_bounded(cluster: QuotaCluster) -> None:
+async def test_the_copies_of_a_team_are_bounded(cluster: QuotaCluster) -> None:
     """A task that would create one too many waits and says why. Other stacks are not affected."""
-    await cluster.set_quota(tasks=10)
+    await cluster.set_team(tasks=10)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(defaults, "QUOTA_VOLUME_COPIES", 1)
         for name in ("shop-1", "shop-2", "blog"):
@@ -179,7 +175,7 @@ async def test_the_copies_of_a_prefix_are_bounded(cluster: QuotaCluster) -> None
 
 @simulated
 async def test_a_label_does_not_hide_a_volume(cluster: QuotaCluster) -> None:
-    """A limited user's named volume counts, even if it has Docker's label for anonymous volumes."""
+    """A team's named volume counts, even if it has Docker's label for anonymous volumes."""
 
     async def create(name: str) -> None:
         calling_as(Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, team="shop"), "Control/CallNodes")
@@ -187,7 +183,7 @@ async def test_a_label_does_not_hide_a_volume(cluster: QuotaCluster) -> None:
         request.call.volume_create.name, request.call.volume_create.labels[ANONYMOUS_LABEL] = name, ""
         await cluster.manager.control.CallNodes(request, None)
 
-    await cluster.set_quota(tasks=10)
+    await cluster.set_team(tasks=10)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(defaults, "QUOTA_VOLUME_COPIES", 1)
         await create("shop_first")

@@ -23,13 +23,12 @@ from orch_proto.control_pb2 import RebalanceRequest, RebalanceResponse
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_PAUSE, NodeAvailability, StackSpec
 from orch_rpc.authorization import calling_as
-from orch_rpc.callers import LOCAL
 from orch_rpc.errors import NotFound, OrchError
 from simulation.cluster import service, stack
-from simulation.grant_rig import LIMITED
 from simulation.pod_rig import member
 from simulation.random_events import random_event, set_drained
 from simulation.shop_rig import START_FIRST, V2, VOLUME, Cluster, History, shop, spread, web_tasks
+from simulation.team_rig import DEPLOYER
 from simulation.virtual_time import run
 
 SIX = "mode {replicated {replicas: 6}}"
@@ -210,25 +209,20 @@ def test_a_sharer_without_a_task_holds_its_pod(fields: str) -> None:
 
 
 def test_deployers_move_only_what_they_may_change() -> None:
-    """A limited user neither sees nor moves other stacks, and a protected service stays."""
+    """A deployer neither sees nor moves other owners' stacks."""
 
     async def scenario() -> None:
-        calling_as(LOCAL, "Control/ApplyStack")
-        agent = text_format.Merge("task {container {privileges {privileged: true}}}", service("agent", 3))
-        async with crowded(
-            stack(service("web", 3, stack="blog"), name="blog"), stack(agent, service("web", 3))
-        ) as cluster:
-            calling_as(LIMITED, "Control/Rebalance")
+        async with crowded(stack(service("web", 3, stack="blog"), name="blog"), stack(service("web", 3))) as cluster:
+            await cluster.set_team()
+            calling_as(DEPLOYER, "Control/Rebalance")
             for name in ("blog", "blog_web"):
                 with pytest.raises(NotFound):
                     await ask(cluster, name)
             plan = await ask(cluster)
             assert {each.service_name for each in plan.moves} == {"shop_web"}
-            assert [(each.service_name, each.reason) for each in plan.staying] == [
-                ("shop_agent", "only an admin may change it")
-            ]
+            assert not plan.staying
             await asyncio.sleep(5)
-            assert Counter(cluster.running().values()) == {"node0": 7, "node1": 1, "node2": 1}
+            assert Counter(cluster.running().values()) == {"node0": 4, "node1": 1, "node2": 1}
 
     run(scenario())
 

@@ -19,7 +19,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
-from orch_manager.authorization.scope import StackScope
 from orch_manager.state.queries import redacted
 from orch_manager.store.schema import API_KINDS
 from orch_model.ingress.syntax import route_name
@@ -30,8 +29,9 @@ from orch_proto.objects_pb2 import Cluster, Secret, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, PermissionDenied
 from simulation.cluster import SimulatedCluster
+from simulation.team_rig import call_as
 from simulation.virtual_time import LoopClock, run
 from unit.compose.loading import load
 
@@ -66,13 +66,7 @@ class World:
         self.cluster = SimulatedCluster(1, nodes=2)
 
     async def call(self, method: str, request: Any, user: Caller = ADMIN) -> Any:
-        calling_as(user, f"Control/{method}")
-        try:
-            if user.team:
-                StackScope(self.cluster.store)(user, f"Control/{method}", request)
-            return await getattr(self.cluster.manager.control, method)(request, None)
-        finally:
-            calling_as(ADMIN)
+        return await call_as(self.cluster, user, method, request)
 
     @staticmethod
     def request(stack: str = "shop", *, key: str = "", top: str = "", **services: str) -> control.ApplyStackRequest:
@@ -103,17 +97,17 @@ class World:
         request = control.ApplyStackRequest(spec={"name": "shop"}, rollback={"to_version": to})
         return await self.call("ApplyStack", request, user)
 
-    async def configure(self, user: Caller = ADMIN, **fields: Any) -> None:
+    async def configure(self, **fields: Any) -> None:
         (cluster,) = self.cluster.store.all(Cluster)
         spec = copy.deepcopy(cluster.spec)
         for name in fields:
             spec.ClearField(name)  # type: ignore[arg-type]
         spec.MergeFrom(type(spec)(**fields))
         request = control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id=cluster.id, spec=control.Spec(cluster=spec))
-        await self.call("Update", request, user)
+        await self.call("Update", request)
 
-    async def grant(self, **domains: str) -> None:
-        await self.configure(domain_grants=[{"prefix": prefix, "domain": name} for prefix, name in domains.items()])
+    async def allow(self, team: str, *domains: str) -> None:
+        await self.cluster.set_team(team, domains=domains)
 
     def spec(self, name: str = "shop_web") -> ServiceSpec:
         return copy.deepcopy(self.cluster.store.find(Service, name=name)[0].spec)
@@ -381,33 +375,37 @@ async def test_nodes_that_cannot_serve_routes_are_named(world: World) -> None:
 
 
 @simulated
-async def test_limited_users_route_only_granted_domains(world: World) -> None:
-    """After a revoke, a stack keeps its hosts but gets no others. Two prefixes never share a domain."""
-    with pytest.raises(PermissionDenied, match=r"orch domain grant 'a.shop.test' shop"):
+async def test_a_team_routes_only_its_domains(world: World) -> None:
+    """It keeps a domain while it routes a host there. Two teams never share a domain."""
+    await world.allow("shop")
+    with pytest.raises(PermissionDenied, match=r"orch team set shop --domain a.shop.test"):
         await world.deploy(user=SHOP, web=web("a.shop.test"))
-    await world.grant(shop="*.shop.test")
+    await world.allow("shop", "*.shop.test")
     await world.deploy(user=SHOP, web=web("a.shop.test, x.y.shop.test"))
     for host in ("shop.test", "myshop.test"):
-        with pytest.raises(PermissionDenied, match="has not been granted"):
+        with pytest.raises(PermissionDenied, match="uses the host"):
             await world.create("shop_solo", {"host": host, "port": 1}, user=SHOP)
     many = ", ".join(f"h{number}.shop.test" for number in range(defaults.TEAM_HOSTS - 1))
     with pytest.raises(PermissionDenied, match="hosts in total"):
         await world.deploy("shop-dev", SHOP, web=web(many))
     for domain in ("*.test", "b.shop.test", "*.b.shop.test"):
         with pytest.raises(FailedPrecondition, match="overlaps"):
-            await world.grant(shop="*.shop.test", evil=domain)
-    await world.grant()
+            await world.allow("evil", domain)
+    with pytest.raises(FailedPrecondition, match=r"uses the host x.y.shop.test"):
+        await world.allow("shop", "a.shop.test")
     await world.deploy(user=SHOP, api=web("a.shop.test/api", image="web:2"))
-    with pytest.raises(PermissionDenied, match="has not been granted"):
-        await world.deploy(user=SHOP, api=web("x.y.shop.test"))
+    await world.settle()
+    await world.allow("shop", "a.shop.test")
+    with pytest.raises(PermissionDenied, match="uses the host"):
+        await world.deploy(api=web("x.y.shop.test"))
 
 
 @simulated
 async def test_an_attacker_takes_no_host_and_reads_no_key(world: World) -> None:
-    """A limited user gets neither another stack's host, path, name or certificate, nor a grant of their own."""
+    """A deployer gets neither another stack's host, path, name or certificate, nor a new domain."""
     key = pem("*.x.test", "*.evil.test")
     await world.deploy(key=key, web=web("{host: a.x.test, certificate: pem}"))
-    await world.grant(evil="*.test")  # far too generous
+    await world.allow("evil", "*.test")  # far too generous
     await world.deploy("evil", EVIL, web=web("a.evil.test"))
     secret_id, errors = world.spec().endpoint.routes[0].certificate_id, []
 
@@ -433,13 +431,13 @@ async def test_an_attacker_takes_no_host_and_reads_no_key(world: World) -> None:
     for attempt in (
         world.update(edited("shop", host="a.x.test", path="/login"), EVIL),
         world.deploy("evil", EVIL, top=stolen, web=web("{host: b.evil.test, certificate: pem}")),
-        world.configure(EVIL, domain_grants=[{"prefix": "evil", "domain": "*.com"}]),
+        world.call("SetTeam", control.SetTeamRequest(team={"name": "evil", "domains": ["*.com"]}), EVIL),
     ):
         with pytest.raises(PermissionDenied):
             await attempt
     answers = set()
     for name, host in (("shop_pem", "b.evil.test"), ("shop_pem", "other.test"), ("shop_nil", "other.test")):
-        with pytest.raises(PermissionDenied) as denied:
+        with pytest.raises(NotFound) as denied:
             await world.update(edited(host=host, certificate=name), EVIL)
         answers.add(str(denied.value).replace(name, ""))
     assert len(answers) == 1
@@ -447,6 +445,7 @@ async def test_an_attacker_takes_no_host_and_reads_no_key(world: World) -> None:
     for user in (EVIL, SHOP, READER):
         calling_as(user)
         readable = str([redacted(item) for kind in API_KINDS for item in world.cluster.store.all(kind)])
+        readable += str(await world.call("ListTeams", control.ListTeamsRequest(), user))
         assert "PRIVATE KEY" not in readable
         assert ("*.test" in readable) == (user is not SHOP)
     # A reader's plan does not say whether a secret is a certificate for a host.
@@ -458,7 +457,7 @@ async def test_an_attacker_takes_no_host_and_reads_no_key(world: World) -> None:
 @simulated
 async def test_an_attacker_injects_no_runtime_command(world: World) -> None:
     """The manager refuses what no client of ours would send."""
-    await world.grant(evil="*.test")
+    await world.allow("evil", "*.test")
     for text in (";show ssl cert", "\n", " x", "\\", "%0a", "\x00", "'", "#", "/..", "/", "<<", "É", ":80"):
         for route in (
             {"host": f"a{text}.test", "port": 1},
@@ -513,7 +512,7 @@ async def test_an_attackers_redirects_block_nobody(world: World) -> None:
 @simulated
 async def test_an_attacker_does_not_fill_the_proxy_with_servers(world: World) -> None:
     """Each route has a server, and perhaps a router's port, for each task."""
-    await world.grant(evil="*.test")
+    await world.allow("evil", "*.test")
     await world.deploy("evil", EVIL, web=web(", ".join(f"{{host: a.test/{n}, port: {n}}}" for n in range(1, 257))))
     spec = world.spec("evil_web")
     spec.mode.replicated.replicas = 125
@@ -522,11 +521,11 @@ async def test_an_attacker_does_not_fill_the_proxy_with_servers(world: World) ->
 
 
 @simulated
-async def test_an_automatic_rollback_evades_no_limit_and_no_grant(world: World) -> None:
-    """The hosts that it could restore still count, and it leaves out those that are now granted to others."""
+async def test_an_automatic_rollback_evades_no_limit_and_no_allowance(world: World) -> None:
+    """The hosts that it could restore still count, and their domain cannot pass to another team meanwhile."""
     settings = "deploy: {update_config: {failure_action: rollback}}"
     first, second = (", ".join(f"h{n}.{name}.test" for n in range(defaults.TEAM_HOSTS)) for name in "ab")
-    await world.grant(evil="*.test")
+    await world.allow("evil", "*.test")
     await world.deploy("evil", EVIL, web=web(first, settings))
     await world.settle()
     world.cluster.behaviour.broken_env, world.cluster.behaviour.stop_s = "BROKEN=1", 5
@@ -536,6 +535,7 @@ async def test_an_automatic_rollback_evades_no_limit_and_no_grant(world: World) 
     await world.deploy("evil", EVIL, web=broken)
     with pytest.raises(PermissionDenied, match="hosts in total"):
         await world.deploy("evil-2", EVIL, web=web(second))
-    await world.grant(shop="h0.a.test")
+    with pytest.raises(FailedPrecondition, match="uses the host h0"):
+        await world.allow("evil")
     await asyncio.sleep(120)
-    assert [*world.routes("evil_web")] == first.split(", ")[1:]
+    assert [*world.routes("evil_web")] == first.split(", ")

@@ -17,7 +17,7 @@ from orch_manager.state import task_states
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.modes import is_global, is_job
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec, Team
 from orch_proto.types_pb2 import (
     DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
     MOUNT_TYPE_VOLUME,
@@ -70,7 +70,7 @@ def test_a_single_change_costs_the_same_in_a_larger_cluster() -> None:
 
     async def costs(nodes: int) -> dict[str, Counter[str]]:
         cluster, found = Cluster(id="cluster"), {}
-        cluster.spec.quotas.add(prefix="shop", tasks=10_000)
+        cluster.teams["shop"].CopyFrom(Team(name="shop", tasks=10_000))
         async with bare_loops(nodes, cluster) as loops:
             for secret in (b"1", b"2"):
                 await loops.deploy(shop(nodes, secret))

@@ -162,13 +162,6 @@ async def test_a_new_constraint_does_not_abandon_data(cluster: SimulatedCluster)
 @simulated
 async def test_what_is_not_pinned_does_not_block_a_drain(cluster: SimulatedCluster) -> None:
     """Network volumes, per-task volumes, global services and `x-orch.volume: any` drain as in Swarm."""
-
-    def allow_nfs(transaction: Transaction) -> None:
-        edited = transaction.edit(Cluster, "cluster")
-        edited.spec.policy.allow.append("network-volumes")
-        transaction.update(edited)
-
-    await cluster.store.update(allow_nfs, reason="allow NFS")
     anywhere, remote, everywhere = database(), database("nfs", 3, volume="nfs"), database("all", volume="all")
     anywhere.task.placement.ignore_volume_location = True
     remote.task.container.mounts[0].volume.driver.options.update(type="nfs", device=":/export")

@@ -251,7 +251,7 @@ async def test_a_new_leader_waits_for_the_nodes_before_it_calls_them(cluster: Si
 
 
 def test_clients_cannot_read_the_records() -> None:
-    """They would bypass the stack prefix of a limited user."""
+    """They would bypass the names of a team."""
     with pytest.raises(InvalidArgument):
         kind_of(OBJECT_KIND_VOLUME_COPY)
 

@@ -17,7 +17,6 @@ from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
-from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from simulation.cluster import MIB, SimulatedCluster
@@ -179,20 +178,14 @@ async def test_the_volumes_of_one_task_move_together(cluster: SimulatedCluster) 
 
 
 @simulated
-async def test_a_deployer_cannot_reach_other_or_protected_volumes(cluster: SimulatedCluster) -> None:
-    """The prefix limits the volumes and the users, and a privileged service protects its data."""
-    deployer, limited = (Caller(CallerKind.USER, "dave", "cluster", UserRole.DEPLOY, each) for each in ("", "data"))
+async def test_a_deployer_reaches_only_the_teams_volumes(cluster: SimulatedCluster) -> None:
+    """Nor does a transfer of one stop an administrator's task that uses it."""
+    await cluster.set_team("data")
+    deployer = Caller(CallerKind.USER, "dave", "cluster", UserRole.DEPLOY, "data")
     planning.check_access(cluster.store, deployer, "export", ["data"], "node2")
-    for volume in ("data", "other"):
-        with pytest.raises(PermissionDenied, match="not part of your stacks"):
-            planning.check_access(cluster.store, limited, "import", [volume], "node2")
-    privileged = database(replicas=0)
-    privileged.task.container.privileges.privileged = True
-    calling_as(Caller(CallerKind.USER, "ada", "cluster", UserRole.ADMIN))
-    await deploy(cluster, privileged)
-    for verb in ("export", "import", "move"):
-        with pytest.raises(PermissionDenied, match="only an admin"):
-            planning.check_access(cluster.store, deployer, verb, ["data"])
+    for verb, volume in (("import", "data"), ("move", "data"), ("import", "other"), ("export", "other")):
+        with pytest.raises(PermissionDenied, match="does not belong to team data"):
+            planning.check_access(cluster.store, deployer, verb, [volume], "node2")
 
 
 @simulated

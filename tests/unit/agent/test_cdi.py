@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 import yaml
-from orch_model.access.node_policy import Policy
 
 from cdi_fixture import gpu_specification
 from orch_agent.errors import TaskFailure
 from orch_agent.host.cdi import CdiSpecifications, identify
+from orch_agent.task.setup.binds import NodePolicy
 from orch_agent.task.setup.devices import apply_devices
 from orch_agent.task.setup.privileges import check_policy
 from orch_model.devices import claim
@@ -154,8 +154,8 @@ def test_the_node_checks_a_task_again(tmp_path: Path) -> None:
     task, node = Task(), NodeFacts("id", "host", "linux", "amd64")
     task.spec.container.device_requests.append(ONE)
     with pytest.raises(TaskFailure, match="does not allow gpus"):
-        check_policy(task, Policy.of(), node)
-    check_policy(task, Policy.of(["gpus"]), node)
+        check_policy(task, NodePolicy(denied=["gpus"]), node)
+    check_policy(task, NodePolicy(), node)
     for assigned in ([], catalogue.devices[:2], [Device(name="nvidia.com/gpu=0", hardware=["c 10:200"])]):
         with pytest.raises(TaskFailure, match="the task cannot have"):
             apply_devices({}, Task(spec=task.spec, assigned_devices=assigned), catalogue)

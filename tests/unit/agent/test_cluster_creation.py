@@ -14,7 +14,7 @@ from orch_rpc.errors import InvalidArgument
 @pytest.mark.parametrize(
     ("spec", "problem"),
     [
-        ({"policy": {"allow": ["everything"]}}, "not a valid privilege"),
+        ({"ingress": {"constraints": ["nonsense"]}}, "nonsense"),
         ({"network": {"data_path_port": 30500}}, "reserved for dynamic published ports"),
     ],
 )

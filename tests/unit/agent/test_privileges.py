@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
-from orch_model.access.node_policy import Policy
 
+from orch_agent.daemon.options import read_options
 from orch_agent.errors import TaskFailure
+from orch_agent.task.setup.binds import NodePolicy
 from orch_agent.task.setup.container_config import container_config
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_images.model import ImageConfig
 from orch_model.access import privileges
+from orch_model.access.allowance import allows_privilege
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task
-from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.specs_pb2 import ContainerSpec, Team
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, DeviceMapping, Mount
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.config.unconfined import own_capabilities
@@ -26,27 +29,68 @@ def binding(source: str, *, read_only: bool = False) -> ContainerSpec:
     return ContainerSpec(mounts=[Mount(type=MOUNT_TYPE_BIND, source=source, target="/x", read_only=read_only)])
 
 
-@pytest.mark.parametrize("source", ["/", "/etc", "/etc/passwd", "/var", "/run/orch/orchd.sock", "/srv/../proc"])
-def test_sensitive_binds_need_a_policy(source: str) -> None:
-    """Directories with the node's settings, programs or sockets need a policy, as do their parents and children."""
-    assert Policy.of().first_refused(privileges.required_by_container(binding(source))).startswith("bind:")
+@pytest.mark.parametrize(
+    "source", ["/", "/etc/passwd", "/run/orch/orchd.sock", "/srv/../proc", "/srv/{{.Service.Name}}"]
+)
+def test_the_node_checks_a_teams_binds(source: str) -> None:
+    """It does so after it has expanded the placeholders."""
+    policy = NodePolicy(teams={"shop": Team(name="shop", privileges=["bind:/srv"])})
+    task = Task(team="shop", service_name="../opt", spec={"container": binding(source)})
+    with pytest.raises(TaskFailure, match=r"bind:/\S* for team shop"):
+        check_policy(task, policy, NODE)
 
 
-def test_other_binds_need_no_policy() -> None:
-    """Data directories and read-only time zone files are always allowed."""
-    assert not Policy.of().first_refused(privileges.required_by_container(binding("/srv/data")))
-    assert not Policy.of().first_refused(privileges.required_by_container(binding("/etc/localtime", read_only=True)))
-    assert privileges.required_by_container(binding("/etc/localtime")) == ("bind:/etc/localtime",)
+def test_what_a_team_is_allowed() -> None:
+    """A rule allows its privilege and any path below it, and nothing else."""
+    team = Team(privileges=["privileged", "device:/dev/snd", "bind:/etc", "bind:/dev", "bind-ro:/srv", "cap:ALL"])
+    allowed = ["privileged", "device:/dev/snd/timer", "bind-ro:/etc/ssl", "cap:SYS_ADMIN", "docker-api:read"]
+    refused = ["host-network", "seccomp", "bind:/etcetera", "device:/dev/a", "bind:/srv", "bind-ro:/"]
+    assert [privilege for privilege in allowed + refused if allows_privilege(team, privilege)] == allowed
 
 
-def test_what_a_policy_allows() -> None:
-    """A rule allows its privilege and any path below it, "privileged" allows everything, and the default is to deny."""
-    requested = ("host-network", "device:/dev/snd/timer", "bind:/etc/ssl")
-    assert Policy.of().first_refused(requested) == "host-network"
-    assert Policy.of(("host-network", "device:/dev/snd", "bind:/etc")).first_refused(requested) == ""
-    assert Policy.of(("bind:/etc",)).first_refused(("bind:/etcetera",)) == "bind:/etcetera"
-    assert Policy.of(("bind:/",)).first_refused(("device:/dev/a",)) == "device:/dev/a"
-    assert Policy.of(("privileged",)).first_refused(requested) == ""
+@pytest.mark.parametrize(
+    ("rule", "container"),
+    [
+        ("privileged", {"privileges": {"privileged": True}}),
+        ("host-network", {"namespaces": {"network": "host"}}),
+        ("cap:SYS_ADMIN", {"cap_add": ["cap_sys_admin"]}),
+        ("cap:NET_ADMIN", {"cap_add": ["NET_ADMIN"]}),
+        ("cap:ALL", {"cap_add": ["SYS_PTRACE"]}),
+        ("device:/dev/snd", {"devices": [{"host_path": "/dev/snd/timer"}]}),
+    ],
+)
+def test_a_task_needs_the_consent_of_its_team_and_its_node(rule: str, container: dict[str, Any]) -> None:
+    """`orchd --deny` holds for the administrators too."""
+    teams = {"shop": Team(name="shop", privileges=[rule]), "blog": Team(name="blog")}
+    for owner in ("", "shop"):
+        task = Task(team=owner, spec={"container": container})
+        check_policy(task, NodePolicy(teams=teams), NODE)
+        with pytest.raises(TaskFailure, match="ORCHD_DENY"):
+            check_policy(task, NodePolicy([rule], teams), NODE)
+    for owner in ("blog", "unknown"):
+        with pytest.raises(TaskFailure, match=f"for team {owner}"):
+            check_policy(Task(team=owner, spec={"container": container}), NodePolicy(teams=teams), NODE)
+
+
+def test_a_wider_request_does_not_evade_a_denial() -> None:
+    """It would include what is denied."""
+    for rule, wider in (("cap:SYS_ADMIN", "cap:ALL"), ("device:/dev/sda", "device:/dev"), ("bind-ro:/a/b", "bind:/a")):
+        assert privileges.first_denied([rule], ["gpus", wider]) == wider
+
+
+def test_denials_come_from_options_and_the_environment(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A mistyped rule stops the daemon. An `--allow` from version 0.1.0 does not."""
+    monkeypatch.setenv("ORCHD_DENY", "privileged bind:/srv/keys/")
+    options = read_options(["--deny", "bind://mnt", "--allow", "gpus"])
+    assert list(options.deny) == ["privileged", "bind:/srv/keys", "bind:/mnt"]
+    assert "orch team set" in capsys.readouterr().err
+    with pytest.raises(SystemExit):
+        read_options(["--deny", "everything"])
+    monkeypatch.setenv("ORCHD_DENY", "everything")
+    with pytest.raises(SystemExit, match="not a valid privilege"):
+        read_options([])
 
 
 def test_invalid_policy_rules_are_rejected() -> None:
@@ -56,16 +100,6 @@ def test_invalid_policy_rules_are_rejected() -> None:
     )
     for word in ("all", "device:fuse", "bind", "bind:"):
         assert "known: privileged, " in privileges.privilege_problem(word)
-
-
-def test_the_agent_follows_links(tmp_path: Path) -> None:
-    """A link to a sensitive directory is treated like the directory itself."""
-    (tmp_path / "link").symlink_to("/etc")
-    task = Task()
-    task.spec.container.CopyFrom(binding(str(tmp_path / "link")))
-    with pytest.raises(TaskFailure, match="bind:/etc"):
-        check_policy(task, Policy.of(), NODE)
-    check_policy(task, Policy.of(("bind:/etc",)), NODE)
 
 
 def make_config(task: Task) -> dict[str, object]:
@@ -135,27 +169,20 @@ def test_custom_seccomp_profile() -> None:
             container_config(task, ImageConfig(), ["sh"], [], NODE)
 
 
-def test_non_default_seccomp_needs_a_policy() -> None:
+def test_non_default_seccomp_is_a_privilege() -> None:
     """Disabling or replacing the default filter requires the seccomp privilege."""
     container = ContainerSpec()
     assert privileges.required_by_container(container) == ()
     container.privileges.seccomp = "unconfined"
     assert privileges.required_by_container(container) == ("seccomp",)
-    assert Policy.of().first_refused(["seccomp"]) == "seccomp"
-    assert Policy.of(("seccomp",)).first_refused(["seccomp"]) == ""
     assert privileges.privilege_problem("seccomp") == ""
 
 
-def test_namespaces_capabilities_and_device_rules_need_a_policy() -> None:
-    """Host namespaces, dangerous capabilities and device rules must be allowed by the node."""
+def test_namespaces_capabilities_and_device_rules_are_privileges() -> None:
+    """Host namespaces, dangerous capabilities and device rules each need a privilege."""
     spec = ContainerSpec(cap_add=["CAP_SYS_ADMIN", "net_admin", "KILL"], device_cgroup_rules=["c 189:* rwm"])
     spec.namespaces.pid = spec.namespaces.uts = "host"
     assert privileges.required_by_container(spec) == ("host-pid", "host-uts", "cap:SYS_ADMIN", "device-rules")
-    assert (
-        Policy.of(("host-pid", "host-uts", "device-rules")).first_refused(privileges.required_by_container(spec))
-        == "cap:SYS_ADMIN"
-    )
-    assert not Policy.of(("cap:ALL",)).first_refused(("cap:SYS_ADMIN",))
     assert not any(privileges.privilege_problem(word) for word in ("host-ipc", "cap:SYS_PTRACE", "device-rules"))
 
 
@@ -164,10 +191,9 @@ def test_daemon_directories_are_sensitive(tmp_path: Path) -> None:
     spec = binding(str(tmp_path / "state/identity"))
     task = Task(id="t")
     task.spec.container.CopyFrom(spec)
-    policy = Policy.of([f"bind:{tmp_path}"])
-    check_policy(task, policy, NODE)
+    check_policy(task, NodePolicy(), NODE)
     with pytest.raises(TaskFailure, match="bind:"):
-        check_policy(task, policy, NODE, [str(tmp_path / "state")])
+        check_policy(task, NodePolicy(daemon_dirs=[str(tmp_path / "state")]), NODE)
 
 
 def test_host_namespaces() -> None:
@@ -188,4 +214,4 @@ def test_settings_of_a_newer_version_are_rejected() -> None:
     task = Task()
     task.spec.container.mounts.add().MergeFromString(b"\xc0\x3e\x01")  # field 1000
     with pytest.raises(TaskFailure, match="upgrade the node"):
-        check_policy(task, Policy.of(), NODE)
+        check_policy(task, NodePolicy(), NODE)

@@ -1,13 +1,18 @@
-"""Quotas map to nested groups."""
+"""The quotas of teams map to groups."""
+
+from __future__ import annotations
 
 from orch_agent.task.quota_groups import group_limits, group_of
-from orch_proto.specs_pb2 import Quota
-
-QUOTAS = [Quota(prefix="shop-eu", tasks=1), Quota(prefix="shop", memory_bytes=5), Quota(prefix="shop-", memory_bytes=0)]
+from orch_proto.specs_pb2 import Team
 
 
-def test_groups_nest_like_their_prefixes() -> None:
-    """A name gets the group of every quota that covers it. A user without a prefix gets none."""
-    found = [group_of(QUOTAS, name) for name in ("shop-eu_1", "shop-europe", "shop", "shopping", "")]
-    assert found == ["q-shop/q-shop-/q-shop-eu", "q-shop/q-shop-", "q-shop", "", ""]
-    assert group_limits(QUOTAS) == {"q-shop": 5, "q-shop/q-shop-": 0, "q-shop/q-shop-/q-shop-eu": -1}
+def test_each_team_with_a_quota_has_a_group() -> None:
+    """A converted team keeps the group in which its tasks already run."""
+    teams = {
+        "shop": Team(name="shop", memory_bytes=5),
+        "blog": Team(name="blog", tasks=1, former_prefix="blog-"),
+        "none": Team(name="none", memory_bytes=0),
+        "free": Team(name="free"),
+    }
+    assert [group_of(teams, owner) for owner in ("shop", "free", "unknown", "")] == ["q-shop", "", "", ""]
+    assert group_limits(teams) == {"q-shop": 5, "q-blog-": -1, "q-none": 0}

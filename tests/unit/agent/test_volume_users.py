@@ -30,7 +30,7 @@ def test_a_node_protects_a_diverged_copy_that_the_managers_do_not_know(tmp_path:
     volumes.supersede("data", 1, is_kept=True)
     task.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
     with pytest.raises(TaskFailure, match="orch volume export --from one data"):
-        build_mounts(task, Mock(), (), node=NodeFacts("n1", "one"), volumes=volumes, mounted={}, binds={}, quotas=())
+        build_mounts(task, Mock(), (), node=NodeFacts("n1", "one"), volumes=volumes, mounted={}, binds={})
     with pytest.raises(VolumeInUse, match="data that no other has"):
         volumes.remove("data")
     volumes.remove("data", even_if_kept=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import orch
-from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, NodeSpec, Quota
+from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, NodeSpec, Team
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.backups import read_backup
 from orch_support.clock import now_unix_ms
@@ -33,14 +33,14 @@ def test_concurrent_edits_are_all_kept(tmp_path: Path) -> None:
     def limit_history(spec: ClusterSpec) -> None:
         spec.orchestration.task_history_limit = 2
 
-    def label(name: str) -> Callable[[NodeSpec], None]:
+    def label(name: str) -> Callable[[NodeSpec | ClusterSpec], None]:
         return lambda spec: spec.annotations.labels.update({name: "yes"})
 
     async def scenario(client: orch.Client) -> None:
         before = await client.cluster.get()
-        await asyncio.gather(client.cluster.edit(limit_history), client.cluster.set_quota("shop", tasks=3))
+        await asyncio.gather(client.cluster.edit(limit_history), client.cluster.edit(label("a")))
         spec = (await client.cluster.get()).spec
-        assert (spec.orchestration.task_history_limit, spec.quotas) == (2, [Quota(prefix="shop", tasks=3)])
+        assert (spec.orchestration.task_history_limit, set(spec.annotations.labels)) == (2, {"a"})
         with pytest.raises(orch.OutOfDate):
             await client.cluster.update(before, before.spec)
         await asyncio.gather(client.nodes.edit("self", label("a")), client.nodes.edit("self", label("b")))
@@ -61,20 +61,22 @@ def test_removing_self_means_the_manager_that_answers(tmp_path: Path) -> None:
     with_client(tmp_path, scenario)
 
 
-def test_a_quota_keeps_the_limits_that_are_not_given(tmp_path: Path) -> None:
-    """Setting one limit leaves the other, and a limit that is out of range changes nothing."""
+def test_a_team_keeps_the_settings_that_are_not_edited(tmp_path: Path) -> None:
+    """Concurrent edits are all kept, even if both create the team."""
 
     async def scenario(client: orch.Client) -> None:
-        await client.cluster.set_quota("shop", tasks=3, memory_bytes=2**30)
-        await client.cluster.set_quota("blog", tasks=0)
-        await client.cluster.set_quota("shop", tasks="unlimited")
-        with pytest.raises(orch.InvalidArgument, match="-1 is out of range"):
-            await client.cluster.set_quota("shop", tasks=-1)
-        blog, shop = Quota(prefix="blog", tasks=0), Quota(prefix="shop", memory_bytes=2**30)
-        assert (await client.cluster.get()).spec.quotas == [blog, shop]
-        assert (await client.cluster.remove_quota("blog")).value.spec.quotas == [shop]
-        with pytest.raises(orch.NotFound):
-            await client.cluster.remove_quota("blog")
+        await asyncio.gather(
+            client.teams.set("shop", lambda team: team.MergeFrom(Team(tasks=3, memory_bytes=2**30))),
+            client.teams.set("shop", lambda team: team.privileges.append("gpus")),
+            client.teams.set("blog", lambda team: team.MergeFrom(Team(tasks=0))),
+        )
+        await client.teams.set("shop", lambda team: team.ClearField("tasks"))
+        blog, shop = Team(name="blog", tasks=0), Team(name="shop", memory_bytes=2**30, privileges=["gpus"])
+        assert [summary.team for summary in await client.teams.list()] == [blog, shop]
+        await client.teams.remove("blog")
+        for call in (client.teams.get, client.teams.remove):
+            with pytest.raises(orch.NotFound):
+                await call("blog")
 
     with_client(tmp_path, scenario)
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from orch_model.access.granted_settings import without_granted
-from orch_model.access.node_policy import Rules
 
 from orch_compose.export import export_stack
+from orch_model.access.allowance import allows_privilege, required_of_team
 from orch_model.access.privileges import required_by_container
-from orch_proto.specs_pb2 import TaskSpec
+from orch_proto.specs_pb2 import Team
 from orch_proto.types_pb2 import DeviceRequest
 from unit.compose.loading import container, load, service_problems
 
@@ -64,7 +63,7 @@ def test_wrong_values_are_refused_with_their_line(text: str, reason: str) -> Non
     assert reason in found
 
 
-def test_a_grant_lifts_only_its_own_restriction() -> None:
-    """A limited user whose stack may use GPUs is still refused other devices."""
-    task = TaskSpec(container=container("devices: [nvidia.com/gpu=0, a.com/tpu=0]"))
-    assert [each.kind for each in without_granted(task, Rules(("gpus",))).container.device_requests] == ["a.com/tpu"]
+def test_a_privilege_lifts_only_its_own_restriction() -> None:
+    """A team that may use GPUs is still refused other devices."""
+    required = required_of_team(container("devices: [nvidia.com/gpu=0, a.com/tpu=0]"))
+    assert [each for each in required if not allows_privilege(Team(privileges=["gpus"]), each)] == ["cdi:a.com/tpu"]

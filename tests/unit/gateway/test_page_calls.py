@@ -19,7 +19,7 @@ from orch_gateway.web.calls import Viewer
 from orch_gateway.web.feed import Feeds
 from orch_gateway.web.routes import serve_calls
 from orch_proto import defaults
-from orch_proto.control_pb2 import ApplyStackRequest
+from orch_proto.control_pb2 import ApplyStackRequest, SetTeamRequest
 from orch_proto.specs_pb2 import StackSpec
 from unit.managers.manager_cluster import WAIT_S, ManagerNode, managers
 
@@ -62,14 +62,16 @@ async def _stack_names(page: ClientWebSocketResponse) -> set[str]:
 
 
 def test_pages_see_only_the_stacks_of_their_users(tmp_path: Path) -> None:
-    """A limited user never shares the feed of somebody who sees more."""
+    """A deployer never shares the feed of somebody who sees more."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
             manager, feeds = cluster.nodes[0], Feeds()
             await _create(manager, "bank")
-            limited = Principal("sam", UserRole.DEPLOY, "shop")
-            async with _page(manager, _ADMIN, feeds) as everything, _page(manager, limited, feeds) as own:
+            async with manager.control() as stub:
+                await stub.SetTeam(SetTeamRequest(team={"name": "shop"}), timeout=WAIT_S)
+            deployer = Principal("sam", UserRole.DEPLOY, "shop")
+            async with _page(manager, _ADMIN, feeds) as everything, _page(manager, deployer, feeds) as own:
                 assert await _stack_names(everything) == {"bank"}
                 await _create(manager, "vault")
                 await _create(manager, "shop")

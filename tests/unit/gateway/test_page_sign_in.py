@@ -44,7 +44,7 @@ from unit.gateway.page_browser import Browser
 from unit.trust.real_manager import RealManager, with_manager
 
 pytestmark = pytest.mark.slow
-USERS = {"rita": ("read", ""), "dave": ("deploy", ""), "lena": ("deploy", "shop"), "anna": ("admin", "")}
+USERS = {"rita": ("read", ""), "dave": ("deploy", "blog"), "lena": ("deploy", "shop"), "anna": ("admin", "")}
 SIGNED_OUT = 4401
 
 
@@ -61,8 +61,10 @@ class Site:
         self.manager, self.admin, self.browser, self.listener = manager, admin, browser, listener
 
     async def user(self, name: str, **fields: Any) -> Context:
-        role, prefix = USERS[name]
-        user = await self.manager.add_user(name, role, team=prefix, **fields)
+        role, team = USERS[name]
+        if team:
+            await self.admin.teams.set(team)
+        user = await self.manager.add_user(name, role, team=team, **fields)
         pems = (each.decode() for each in (user.certificate_pem, user.key_pem, user.roots_pem))
         return Context(name, (str(self.manager.address),), *pems)
 
@@ -103,13 +105,13 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
 
     async def scenario(site: Site) -> None:
         browser, pages, tokens = site.browser, {}, {}
-        for name, (role, prefix) in USERS.items():
+        for name, (role, team) in USERS.items():
             context = await site.user(name)
             tokens[name] = await browser.sign_in(code := await code_of(context))
             assert (await browser.post("/sign-in", {"code": code}))[0] == 401
             assert (await browser.open(code))[1] == SIGNED_OUT, "a code is not a token"
             pages[name], user = await browser.open(tokens[name])
-            assert user == {"name": name, "role": role, "prefix": prefix}
+            assert user == {"name": name, "role": role, "prefix": team}
             await is_kept_to_its_role(pages[name], UserRole(role))
             async with connect(context) as client:
                 assert not (await client.cluster.get()).page_sessions
@@ -135,7 +137,7 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
         assert (await browser.post("/sign-in", {"code": unused}))[0] == 401
         assert (await browser.open(tokens["anna"]))[1]["name"] == "anna"
         assert await site.audit() >= {
-            ("user lena (deploy, stacks shop*)", "sign in", "OK"),
+            ("user lena (deploy, team shop)", "sign in", "OK"),
             ("user rita (read)", "sign in", "UNAUTHENTICATED"),
             ("user rita (read)", "sign out", "OK"),
             ("user rita (read)", "request shell on the page", "REJECTED"),

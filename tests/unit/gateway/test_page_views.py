@@ -16,7 +16,7 @@ from orch_gateway.web.calls import Call
 from orch_gateway.web.feed import Feeds
 from orch_gateway.web.routes import ROUTES
 from orch_proto import defaults
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_FAILURE, ApplyStackRequest
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_FAILURE, ApplyStackRequest, SetTeamRequest
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TASK_STATE_FAILED
 from simulation.wire_agent import WireAgent, web_stack
@@ -25,7 +25,7 @@ from unit.manager.process_rig import attached, with_manager
 pytestmark = pytest.mark.slow
 
 READER = Principal("rita", UserRole.READ)
-LIMITED = Principal("lee", UserRole.DEPLOY, "blog")
+DEPLOYER = Principal("lee", UserRole.DEPLOY, "blog")
 Answers = AsyncGenerator[dict[str, Any]]
 
 
@@ -135,24 +135,25 @@ def test_events_are_paged_and_followed(tmp_path: Path) -> None:
     check(tmp_path, scenario)
 
 
-def test_a_limited_user_sees_nothing_of_other_stacks(tmp_path: Path) -> None:
+def test_a_deployer_sees_nothing_of_other_stacks(tmp_path: Path) -> None:
     """That holds while another user's page shares its listing of volumes."""
 
     async def scenario(pages: Pages) -> None:
+        await pages.agent.control.SetTeam(SetTeamRequest(team={"name": "blog"}))
         for target in ({"stack": "shop"}, {"targets": ["shop_web"]}, {"targets": list(pages.agent.tasks)}):
-            async with pages.call("logs", LIMITED, **target) as answers:
+            async with pages.call("logs", DEPLOYER, **target) as answers:
                 await anext(answers)
                 with pytest.raises(OrchError) as caught:
                     await anext(answers)
                 assert isinstance(caught.value, NotFound | PermissionDenied)
-        async with pages.call("volumes") as others, pages.call("volumes", LIMITED) as answers:
+        async with pages.call("volumes") as others, pages.call("volumes", DEPLOYER) as answers:
             await anext(others)
             assert (await anext(others))["copies"]
             assert [(await anext(answers))["copies"] for _ in range(2)] == [[], []]
-        async with pages.call("volumes.sizes", LIMITED) as answers:
+        async with pages.call("volumes.sizes", DEPLOYER) as answers:
             assert await anext(answers) == {"copies": []}
         while "shop" not in str(await pages.events(level=EVENT_LEVEL_CHANGE)):
             pass
-        assert "shop" not in str(await pages.events(LIMITED))
+        assert "shop" not in str(await pages.events(DEPLOYER))
 
     check(tmp_path, scenario)

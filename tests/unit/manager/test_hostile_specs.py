@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_manager.admission import validation
-from orch_manager.authorization.scope import StackScope
+from orch_manager.authorization.scope import TeamScope
 from orch_manager.dispatcher.endpoints import rows_of
 from orch_manager.store.tables import State
 from orch_model.bounds.check import violations
@@ -18,19 +18,19 @@ from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import PermissionDenied
 
 
-def test_a_volume_cannot_be_renamed_out_of_the_prefix() -> None:
+def test_a_volume_cannot_be_renamed_out_of_its_team() -> None:
     """Another stack's external volume of that name would inherit tmpfs and lose its data."""
-    state, volume = State(), Volume(id="v1")
+    state, volume = State(), Volume(id="v1", team="team")
     volume.spec.annotations.name = "team_data"
     state.put(volume)
     caller = Caller(CallerKind.USER, team="team")
     request = UpdateRequest(kind=OBJECT_KIND_VOLUME, id="v1")
     request.spec.volume.driver_options.update(type="tmpfs", device="tmpfs")
     request.spec.volume.annotations.name = "team_data"
-    StackScope(state)(caller, "Control/Update", request)
+    TeamScope(state)(caller, "Control/Update", request)
     request.spec.volume.annotations.name = "bank_data"
     with pytest.raises(PermissionDenied, match="bank_data"):
-        StackScope(state)(caller, "Control/Update", request)
+        TeamScope(state)(caller, "Control/Update", request)
 
 
 @pytest.mark.parametrize("field", ["hostname", "env", "source", "target", "options"])

@@ -22,9 +22,9 @@ SERVICE_ID, TASK_ID = "s" * 25, "t" * 25
 
 
 def put(state: State, stack: str, name: str, replicas: int = 1) -> None:
-    """Stores a service with its tasks. Without a stack, it is a standalone container."""
+    """Stores a service and its tasks, in a team named like its stack. Without a stack, it is a standalone container."""
     full_name = f"{stack}_{name}" if stack else name
-    service = Service(id=SERVICE_ID if full_name == "bank_db" else f"id-{full_name}")
+    service = Service(id=SERVICE_ID if full_name == "bank_db" else f"id-{full_name}", team=stack)
     service.spec.annotations.name = full_name
     service.spec.annotations.labels[NAMESPACE_LABEL] = stack
     if not stack:
@@ -32,7 +32,11 @@ def put(state: State, stack: str, name: str, replicas: int = 1) -> None:
     state.put(service)
     for slot in range(1, replicas + 1):
         task_id = TASK_ID if full_name == "bank_db" else f"{full_name}-{slot}"
-        state.put(Task(id=task_id, service_id=service.id, service_name=full_name, slot=slot, spec=service.spec.task))
+        state.put(
+            Task(
+                id=task_id, service_id=service.id, service_name=full_name, slot=slot, spec=service.spec.task, team=stack
+            )
+        )
 
 
 @pytest.fixture
@@ -100,7 +104,7 @@ def test_a_full_id_wins_over_a_name(state: State) -> None:
     assert [task.id for task in state.all(Task) if matches(task)] == [TASK_ID]
 
 
-def test_a_limited_user_finds_only_what_they_may_see(state: State) -> None:
+def test_a_deployer_finds_only_what_they_may_see(state: State) -> None:
     """Other stacks cause no ambiguity, and look like missing objects to all but the audit log."""
     put(state, "shop", "db")
 

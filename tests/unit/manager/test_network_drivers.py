@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from orch_model.access.node_policy import Policy
 
 from orch_manager.admission import validation
 from orch_manager.control_loops.allocator.addresses import AllocationError, SubnetAllocations
@@ -83,9 +82,9 @@ def test_scheduler_requires_network_support(cluster: Any) -> None:
         node.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
         node.status.state = NodeState.NODE_STATE_READY
         info = NodeInfo(node)
-        assert first_rejection(Requirements.from_task(task), info) == ("policy", "macvlan not allowed")
-        info.policy = Policy.of(["macvlan"])
         responses.append(first_rejection(Requirements.from_task(task), info))
+        node.description.denied_privileges.append("macvlan")
+        assert first_rejection(Requirements.from_task(task), info) == ("policy", "macvlan not allowed")
     assert sorted(responses) == [("", ""), ("network", "kernel has no macvlan")]
 
 

@@ -1,29 +1,25 @@
-"""What limited users and readers can reach, against a real manager process."""
+"""What deployers and readers can reach, against a real manager process."""
 
 from __future__ import annotations
 
-import contextvars
 import hashlib
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from orch_manager.state.queries import redacted
 from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Cluster
-from orch_rpc.authorization import calling_as
-from orch_rpc.callers import Caller, CallerKind, UserRole, act_as
+from orch_rpc.callers import UserRole, act_as
 from orch_rpc.errors import NotFound, PermissionDenied, rpc_errors
 from simulation.wire_agent import ManagerProcess, web_stack
 from unit.manager.process_rig import attached, with_manager
 
 pytestmark = pytest.mark.slow
 
-OWNER, OUTSIDER = (act_as("dave", UserRole.DEPLOY, prefix) for prefix in ("shop", "blog"))
+OWNER, OUTSIDER = (act_as("dave", UserRole.DEPLOY, team) for team in ("shop", "blog"))
 READER = act_as("rita", UserRole.READ)
 
 
@@ -44,12 +40,19 @@ async def drain(stream: Any) -> list[Any]:
         return [message async for message in stream]
 
 
-def test_a_limited_user_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
-    """Objects, changes, logs and commands are available to the stack's owner only."""
+def test_a_deployer_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
+    """Allowances, objects, changes, logs and commands are available to the stack's owner only."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             stub = agent.control
+            with pytest.raises(PermissionDenied, match="there is no team blog"), rpc_errors():
+                await stub.ClusterInfo(control.ClusterInfoRequest(), metadata=OUTSIDER)
+            for name in ("shop", "blog"):
+                await stub.SetTeam(control.SetTeamRequest(team={"name": name}))
+            (own,) = (await stub.ListTeams(control.ListTeamsRequest(), metadata=OUTSIDER)).teams
+            assert own.team.name == "blog"
+            assert "shop" not in str(await stub.ClusterInfo(control.ClusterInfoRequest(), metadata=OUTSIDER))
             watch = stub.Watch(control.WatchRequest(), metadata=OUTSIDER)
             events = stub.Events(control.EventsRequest(follow=True), metadata=OUTSIDER)
             while (await watch.read()).action != control.WATCH_ACTION_SNAPSHOT_END:
@@ -65,10 +68,10 @@ def test_a_limited_user_cannot_read_or_enter_another_stack(tmp_path: Path) -> No
                 await stub.Get(control.GetRequest(kind=types.OBJECT_KIND_TASK, reference=task.id), metadata=OUTSIDER)
             for target in ("shop_web", "web", "web.1", "shop_web.1", task.id, task.id[:-1]):
                 assert await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OWNER))
-                with pytest.raises(NotFound, match="not part of your stacks"):
+                with pytest.raises(NotFound, match="does not belong to team blog"):
                     await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OUTSIDER))
                 start = control.ExecRequest(start=control.ExecStart(target=target))
-                with pytest.raises(NotFound, match="not part of your stacks"):
+                with pytest.raises(NotFound, match="does not belong to team blog"):
                     await drain(stub.Exec(iter([start]), metadata=OUTSIDER))
             records = (await stub.AuditLog(control.AuditLogRequest())).records
             assert "run a command in shop_web.1" in [item.action for item in records if item.decision == "denied"]
@@ -95,10 +98,6 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             stub, right, wrong = agent.control, with_password("hunter2"), with_password("hunter3")
             for request in (right, wrong):
                 request.spec.services[0].mode.replicated.replicas = 0
-            cluster = (await stub.ClusterInfo(control.ClusterInfoRequest())).cluster
-            cluster.spec.policy.allow.append("network-volumes")
-            allowing = control.Spec(cluster=cluster.spec)
-            await stub.Update(control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id=cluster.id, spec=allowing))
             await stub.ApplyStack(right)
             assert (await stub.PlanStack(right)).changes != (await stub.PlanStack(wrong)).changes
             plan = await stub.PlanStack(wrong, metadata=READER)
@@ -121,14 +120,3 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             assert probe.action.endswith(": 22")
 
     with_manager(tmp_path, scenario)
-
-
-@pytest.mark.parametrize(("prefix", "visible"), [("shop-eu", ["shop"]), ("", ["blog", "shop", "shop-us"])])
-def test_quotas_of_other_prefixes_are_hidden(prefix: str, visible: list[str]) -> None:
-    """The cluster object lists only the quotas that can affect the caller's stacks."""
-    cluster = Cluster()
-    for name in ("blog", "shop", "shop-us"):
-        cluster.spec.quotas.add(prefix=name)
-    context = contextvars.copy_context()
-    context.run(calling_as, Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, team=prefix))
-    assert [quota.prefix for quota in context.run(redacted, cluster).cluster.spec.quotas] == visible

@@ -37,8 +37,8 @@ def web(replicas: int = 1, name: str = "shop_web", stack: str = "shop") -> contr
     return spec
 
 
-class LimitedClient:
-    """Calls the manager as a user who is limited to the prefix ``shop``."""
+class DeployerClient:
+    """Calls the manager as a member of the team ``shop``."""
 
     def __init__(self, stub: Any) -> None:
         self._stub = stub
@@ -63,16 +63,13 @@ class LimitedClient:
 
 
 @pytest.mark.slow
-def test_a_limited_user_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
+def test_a_deployer_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
     """Labelled objects form a stack with history. Refused requests leave no trace, and removal frees names at once."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
-            client = LimitedClient(agent.control)
-            cluster = (await agent.control.ClusterInfo(control.ClusterInfoRequest())).cluster
-            cluster.spec.quotas.add(prefix="shop", tasks=2)
-            limiting = control.Spec(cluster=cluster.spec)
-            await agent.control.Update(control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, spec=limiting))
+            client = DeployerClient(agent.control)
+            await agent.control.SetTeam(control.SetTeamRequest(team={"name": "shop", "tasks": 2}))
             await client.create(labelled("network", "shop_net"))
             await client.create(web())
             await client.update(web())
@@ -110,7 +107,7 @@ def test_concurrent_requests_form_one_version(tmp_path: Path) -> None:
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
-            client = LimitedClient(agent.control)
+            client = DeployerClient(agent.control)
             await client.create(labelled("network", "shop_net"))
             await asyncio.gather(*(client.create(web(0, f"shop_{number}")) for number in range(10)))
             current = (await client.stack()).current
@@ -152,7 +149,7 @@ def test_the_author_is_the_caller_in_every_kind_of_request(tmp_path: Path) -> No
                 await agent.control.ApplyStack(request, metadata=metadata)
                 creating = control.CreateRequest(spec=labelled("network", f"shop_created{number}"))
                 await agent.control.Create(creating, metadata=metadata)
-                stack = await LimitedClient(agent.control).stack()
+                stack = await DeployerClient(agent.control).stack()
                 assert (stack.history[0].author, stack.current.author) == (author, author)
 
     with_manager(tmp_path, scenario)

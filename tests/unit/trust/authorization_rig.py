@@ -38,8 +38,7 @@ class AuthorizationHarness:
             Callers.MANAGER: self.cluster.manager("manager2"),
             Callers.WORKER: self.cluster.worker("worker1"),
             Callers.READ: self.cluster.user("rita", CertificateRole.USER_READ),
-            Callers.DEPLOY: self.cluster.user("dave", CertificateRole.USER_DEPLOY),
-            Callers.LIMITED: self.cluster.user("lim", CertificateRole.USER_DEPLOY, team="shop"),
+            Callers.DEPLOY: self.cluster.user("dave", CertificateRole.USER_DEPLOY, team="shop"),
             Callers.ADMIN: self.cluster.user("anna", CertificateRole.USER_ADMIN),
         }
 

@@ -16,6 +16,7 @@ from free_ports import free_ports, is_listening
 from orch_agent.daemon.bootstrap import FirstNodeTrust, create_trust
 from orch_proto import ca_pb2 as ca
 from orch_proto.ca_pb2_grpc import CAStub
+from orch_proto.control_pb2 import SetTeamRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
@@ -107,6 +108,10 @@ class RealManager:
         async with manager_channel(self.address, identity) as channel:
             with rpc_errors("call"):
                 yield CAStub(channel), ControlStub(channel)
+
+    async def add_team(self, name: str) -> None:
+        async with self.as_local() as (_, api):
+            await api.SetTeam(SetTeamRequest(team={"name": name}))
 
     async def add_user(self, name: str, role: str, **fields: Any) -> Identity:
         key = new_key()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from orch_agent.local_control.scope import _SCOPED_METHODS
-from orch_manager.authorization.scope import StackScope
+from orch_manager.authorization.scope import TeamScope
 from orch_manager.store.tables import State
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
@@ -24,18 +24,18 @@ pytestmark = pytest.mark.slow
 
 CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.
-FOR_LIMITED = {
+FOR_DEPLOYERS = {
     "image_build", "image_fetch", "image_import", "image_load", "image_pull", "image_resolve", "registry_check",
     "volume_create", "volume_prune", "volume_remove",
 }  # fmt: skip
-FOR_UNLIMITED = {
+FOR_ADMINS = {
     "image_prune", "image_remove", "image_push", "image_save", "image_tag", "network_examine",
     "ports_try",
 }  # fmt: skip
 EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),
-    **dict.fromkeys(FOR_LIMITED, Callers.DEPLOYERS),
-    **dict.fromkeys(FOR_UNLIMITED, Callers.UNLIMITED_DEPLOYERS),
+    **dict.fromkeys(FOR_DEPLOYERS, Callers.DEPLOYERS),
+    **dict.fromkeys(FOR_ADMINS, Callers.ADMINS),
     **dict.fromkeys(("logs", "volume_read", "volume_write", "volume_supersede"), Callers.NOBODY),
 }
 
@@ -62,9 +62,9 @@ def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
 
     async def scenario(harness: AuthorizationHarness) -> None:
         routes: list[tuple[Callers, Callers, Any]] = [(who, who, ()) for who in (*harness.identities, Callers.LOCAL)]
-        limited = Caller(CallerKind.USER, "lim", "cluster1", UserRole.DEPLOY, "shop")
-        routes.append((Callers.LIMITED, Callers.MANAGER, limited.to_metadata()))
-        routes.append((Callers.LIMITED, Callers.LOCAL, act_as("lim", UserRole.DEPLOY, "shop")))
+        deployer = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
+        routes.append((Callers.DEPLOY, Callers.MANAGER, deployer.to_metadata()))
+        routes.append((Callers.DEPLOY, Callers.LOCAL, act_as("dave", UserRole.DEPLOY, "shop")))
         routes.append((Callers.READ, Callers.LOCAL, act_as("rita", UserRole.READ)))
         for who, peer, metadata in routes:
             for method, request, allowed in node_calls():
@@ -76,10 +76,10 @@ def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
     with_harness(tmp_path, scenario)
 
 
-def test_every_method_for_limited_users_has_a_scope_check() -> None:
-    """The published table and the scope checks agree on what a limited user can call."""
-    paths = (path for path, rule in RULES.items() if rule.callers & Callers.LIMITED)
-    assert {path[1:].removeprefix("orch.v1.") for path in paths} == {*StackScope(State())._checks, *_SCOPED_METHODS}
+def test_every_method_for_deployers_has_a_scope_check() -> None:
+    """The published table and the scope checks agree on what a deployer can call."""
+    paths = (path for path, rule in RULES.items() if rule.callers & Callers.DEPLOY)
+    assert {path[1:].removeprefix("orch.v1.") for path in paths} == {*TeamScope(State())._checks, *_SCOPED_METHODS}
 
 
 def test_a_later_message_is_checked_too(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest
 from orch_gateway.backend import describe_request
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Service
+from orch_proto.objects_pb2 import Node, Secret, Service
 from orch_rpc.access import RULES
 from orch_rpc.actions import ACTIONS, describe
 from orch_rpc.errors import Denial
@@ -24,8 +24,6 @@ STORED = {
     types.OBJECT_KIND_NODE: ParseDict({"id": "n", "spec": NODE}, Node()),
     types.OBJECT_KIND_SERVICE: ParseDict({"id": "s", "spec": WEB}, Service()),
     types.OBJECT_KIND_SECRET: ParseDict({"id": "x", "spec": {"annotations": {"name": "db"}}}, Secret()),
-    types.OBJECT_KIND_NETWORK: ParseDict({"id": "p", "spec": {"annotations": {"name": "public"}}}, Network()),
-    types.OBJECT_KIND_CLUSTER: Cluster(id="c"),
 }
 
 
@@ -38,30 +36,21 @@ def update(kind: str, spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
     [
         ("Update", update("node", NODE | {"availability": "NODE_AVAILABILITY_DRAIN"}), "drain node-2"),
         ("Update", update("node", NODE | {"desired_role": "NODE_ROLE_MANAGER"}), "promote node-2"),
-        ("Update", update("node", NODE | {"policy": {"allow": ["x"]}}), "allow x on node-2"),
         ("Update", update("service", WEB | {"mode": {"replicated": {"replicas": 3}}}), "scale shop_web to 3"),
         ("Update", update("service", WEB | {"task": {"container": {"env": ["A=b"]}}}), "update service shop_web"),
         ("Update", update("service", {}, rollback=True), "roll back service shop_web"),
         ("Update", update("service", {}, pause=True), "pause the update of service shop_web"),
         ("Update", update("service", {}, promote=True), "promote the canary of service shop_web"),
-        ("Update", update("cluster", {"quotas": [{"prefix": "a"}]}), "set the quota for a"),
-        (
-            "Update",
-            update("cluster", {"policy": {"deny": ["macvlan"], "strict": True}}),
-            "deny macvlan, turn the strict policy on",
-        ),
-        (
-            "Update",
-            update("cluster", {"policy": {"stack_grants": [{"stack": "shop", "privileges": ["ipvlan", "macvlan"]}]}}),
-            "grant ipvlan and macvlan to stack shop",
-        ),
         ("ReportRefusal", {"action": "read services"}, "read services"),
+        ("SetTeam", {"team": {"name": "a", "tasks": 1}}, "create team a: set its tasks"),
+        ("SetTeam", {"team": {"name": "a", "tasks": 0}, "previous": {"name": "a"}}, "change team a: set its tasks"),
+        ("SetTeam", {"team": {"name": "a"}, "adopt": True}, "create team a: adopt existing objects"),
         (
-            "ShareNetwork",
-            {"network": "public", "team": "shop", "unshare": True},
-            "stop sharing network public with shop",
+            "SetTeam",
+            {"team": {"name": "a", "privileges": ["gpus"]}, "previous": {"name": "a", "networks": ["public"]}},
+            "change team a: add gpus, remove public",
         ),
-        ("ShareNetwork", {"network": "public", "team": "shop"}, "share network public with shop"),
+        ("RemoveTeam", {"name": "a"}, "remove team a"),
         ("ScaleServices", {"scales": [{"service": "web", "replicas": 3}]}, "scale shop_web to 3"),
         ("ApplyStack", {"spec": {"name": "shop"}}, "deploy stack shop"),
         ("Remove", {"kind": "OBJECT_KIND_SECRET", "reference": "x"}, "remove secret db"),

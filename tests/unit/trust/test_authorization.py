@@ -14,7 +14,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import ImageRemoveCall, NodeCall, VolumeListCall
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.access import RULES, Callers
-from orch_rpc.callers import FORWARDED_CALLER_KEY, LOCAL, Caller, CallerKind, UserRole
+from orch_rpc.callers import FORWARDED_CALLER_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.errors import PermissionDenied, Unauthenticated, Unavailable
 from unit.trust import contract
@@ -56,6 +56,9 @@ def test_each_kind_of_caller_may_call_exactly_what_the_table_says(tmp_path: Path
         ("/orch.v1.Control/ApplyStack", Callers.READ),
         ("/orch.v1.Control/Exec", Callers.READ),
         ("/orch.v1.Control/Backup", Callers.DEPLOY),
+        ("/orch.v1.Control/SetTeam", Callers.DEPLOY),
+        ("/orch.v1.Control/RemoveTeam", Callers.DEPLOY),
+        ("/orch.v1.Control/SetLogin", Callers.DEPLOY),
         ("/orch.v1.CA/JoinTokens", Callers.DEPLOY),
         ("/orch.v1.CA/IssueUserCertificate", Callers.DEPLOY),
         ("/orch.v1.CA/RotateRoot", Callers.MANAGER),
@@ -84,7 +87,8 @@ def test_access_can_depend_on_the_request(tmp_path: Path) -> None:
         removes = control.CallNodesRequest(call=NodeCall(image_remove=ImageRemoveCall()))
         assert await harness.status_of(Callers.READ, path, asks) == "OK"
         assert await harness.status_of(Callers.READ, path, removes) == "PERMISSION_DENIED"
-        assert await harness.status_of(Callers.DEPLOY, path, removes) == "OK"
+        assert await harness.status_of(Callers.DEPLOY, path, removes) == "PERMISSION_DENIED"
+        assert await harness.status_of(Callers.ADMIN, path, removes) == "OK"
 
     with_harness(tmp_path, scenario)
 
@@ -207,16 +211,33 @@ def test_invalid_forwarding_metadata_is_denied(tmp_path: Path, metadata: Any) ->
 # ---- limits and the audit log ----------------------------------------------------------------------
 
 
-def test_every_call_of_a_limited_user_is_checked(tmp_path: Path) -> None:
-    """Reads and writes of a user with a stack prefix are checked against it."""
+def test_every_call_of_a_deployer_is_checked(tmp_path: Path) -> None:
+    """Reads and writes of a deployer are checked against the team."""
 
     async def scenario(harness: AuthorizationHarness) -> None:
-        limited = harness.cluster.user("lim", CertificateRole.USER_DEPLOY, team="shop-")
         path = "/orch.v1.Control/RemoveStack"
-        assert await harness.status_of(limited, path, control.RemoveStackRequest(name="shop-web")) == "OK"
-        assert await harness.status_of(limited, path, control.RemoveStackRequest(name="blog")) == "PERMISSION_DENIED"
-        assert await harness.status_of(limited, "/orch.v1.Control/List") == "OK"
-        assert harness.scoped == [("Control/RemoveStack", "shop-")] * 2 + [("Control/List", "shop-")]
+        assert await harness.status_of(Callers.DEPLOY, path, control.RemoveStackRequest(name="shop-web")) == "OK"
+        assert (
+            await harness.status_of(Callers.DEPLOY, path, control.RemoveStackRequest(name="blog"))
+            == "PERMISSION_DENIED"
+        )
+        assert await harness.status_of(Callers.DEPLOY, "/orch.v1.Control/List") == "OK"
+        assert harness.scoped == [("Control/RemoveStack", "shop")] * 2 + [("Control/List", "shop")]
+
+    with_harness(tmp_path, scenario)
+
+
+def test_a_deployer_without_a_team_is_denied(tmp_path: Path) -> None:
+    """Version 0.1.0 issued such certificates. No scope check would apply to them."""
+
+    async def scenario(harness: AuthorizationHarness) -> None:
+        for who, metadata in (
+            (harness.cluster.user("old", CertificateRole.USER_DEPLOY), ()),
+            (Callers.MANAGER, forwarded_metadata(role="deploy")),
+            (Callers.LOCAL, act_as("old", UserRole.DEPLOY)),
+        ):
+            with pytest.raises(PermissionDenied, match="must belong to a team"):
+                await harness.call(who, "/orch.v1.Control/List", metadata=metadata)
 
     with_harness(tmp_path, scenario)
 
@@ -236,7 +257,7 @@ def test_writes_and_denials_are_audited(tmp_path: Path) -> None:
         )
         records = [(str(entry.caller), entry.method, entry.action.text, entry.outcome) for entry in harness.entries]
         assert records == [
-            ("user dave (deploy)", "Control/Create", "create secret db_password", "OK"),
+            ("user dave (deploy, team shop)", "Control/Create", "create secret db_password", "OK"),
             ("worker worker1", "Control/List", "list objects", "PERMISSION_DENIED"),
             ("worker worker1", "CA/IssueNodeCertificate", "join a node with a token", "OK"),
         ]

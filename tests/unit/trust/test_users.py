@@ -82,13 +82,13 @@ def test_removal_ends_all_certificates_of_a_name_for_good(tmp_path: Path) -> Non
     with_manager(tmp_path, scenario)
 
 
-def test_a_new_role_or_prefix_revokes_the_earlier_certificates() -> None:
-    """A user has one role and one prefix, and the list has a limit."""
+def test_a_new_role_or_team_revokes_the_earlier_certificates() -> None:
+    """A user has one role and one team, and the list has a limit."""
     cluster, issuer = Cluster(), TestCluster()
-    for role, prefix, count in (("deploy", "", 1), ("deploy", "", 2), ("deploy", "shop", 1), ("read", "", 1)):
-        issued = issuer.user("ci", CertificateRole(f"orch-user-{role}"), team=prefix).facts
+    for role, team, count in (("deploy", "blog", 1), ("deploy", "blog", 2), ("deploy", "shop", 1), ("read", "", 1)):
+        issued = issuer.user("ci", CertificateRole(f"orch-user-{role}"), team=team).facts
         users.add_certificate(cluster, issued, "anna")
-        assert [(each.role, each.team, len(each.certificates)) for each in cluster.users] == [(role, prefix, count)]
+        assert [(each.role, each.team, len(each.certificates)) for each in cluster.users] == [(role, team, count)]
     for _ in range(defaults.USER_CERTIFICATES - 1):
         users.add_certificate(cluster, issued, "anna")
     with pytest.raises(ResourceExhausted, match="orch cluster user rm"):
