@@ -184,7 +184,7 @@ def _existing(reader: StoreReader, team: str) -> set[str]:
     found = {describe_object(item) for item in top_level_objects(reader) if starts_with_team(name_of(item), team)}
     volumes = {item.volume for item in reader.all(VolumeCopy)}
     for service in reader.all(Service):
-        volumes.update(volume_patterns(service.spec.task))
+        volumes.update(volume_patterns(reader, service))
         images = (repository_of(source.image) for source in all_images(service.spec.task.container))
         found.update(f"image {name}" for name in images if not ImageScope(team).refusal(name))
     return found | {f"volume {name}" for name in volumes if starts_with_team(name, team)}
@@ -194,11 +194,9 @@ def _adopt(transaction: Transaction, team: Team, kept_names: Collection[str], wh
     """Gives a team what has its names, and replaces its reserved names. Describes what it gets."""
     named = [item for item in top_level_objects(transaction) if starts_with_team(name_of(item), team.name)]
     candidates = [item for item in named if not item.team]
-    kept: list[Named] = [
-        item for item in candidates if isinstance(item, Stack | Service) and name_of(item) in kept_names
-    ]
+    kept: list[Named] = [item for item in candidates if name_of(item) in kept_names]
     if missing := sorted(set(kept_names).difference(map(name_of, kept))):
-        why = f"{missing[0]} is not one of the administrators' stacks or services with the team's names"
+        why = f"{missing[0]} is not one of the administrators' stacks or other objects with the team's names"
         raise NotFound(what, why, "see orch stack ls")
     kept += used_by(transaction, kept, candidates)
     # A stack with another name may have defined a volume with one of the team's.

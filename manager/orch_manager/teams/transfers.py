@@ -17,12 +17,14 @@ from orch_model.access.task_access import socket_access
 from orch_model.access.teams import default_network_name, is_reserved, starts_with_team
 from orch_model.images.image_mounts import all_images
 from orch_model.services.modes import mention
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_model.templates.placeholders import NodeFacts, expand
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import TaskSpec, Team
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 
 #: The objects that have a name of their own.
 Named = Stack | Service | Network | Secret | Config | Volume
+_SERVICE_NAME: Final = re.compile(r"\{\{\s*\.Service\.Name\s*\}\}")
 _MEMBER_KINDS: Final[tuple[type[Service | Network | Secret | Config | Volume], ...]] = (
     Service,
     Network,
@@ -72,7 +74,7 @@ def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named])
             ids |= used_ids(member.spec) | used_ids(member.previous_spec)
             for task in (*active_templates(reader, member), member.previous_spec.task):
                 ids |= referenced_ids(task)
-                volumes.update(volume_patterns(task))
+            volumes |= volume_patterns(reader, member)
     return [
         item
         for item in among
@@ -100,17 +102,30 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Itera
         for member in with_members(reader, item):
             names.add(name_of(member))
             if isinstance(member, Service):
+                names |= volume_patterns(reader, member)
                 for task in (*active_templates(reader, member), member.previous_spec.task):
-                    names.update(volume_patterns(task))
                     images.update(repository_of(source.image) for source in all_images(task.container))
     team.reserved_names[:] = _fewest_entries(team, names)
     team.reserved_images[:] = _fewest_entries(team, images)
 
 
-def volume_patterns(task: TaskSpec) -> list[str]:
-    """Returns the names of a task's volumes. One with a placeholder ends there, with "*"."""
-    sources = (mount.source for mount in task.container.mounts if mount.type == MOUNT_TYPE_VOLUME and mount.source)
-    return [re.sub(r"(?s)\{\{.*", "*", source) for source in sources]
+def volume_patterns(reader: StoreReader, service: Service) -> set[str]:
+    """Returns the names of a service's volumes. One with a placeholder for a task or a node ends there, with "*"."""
+    patterns = set()
+    for spec in (*active_templates(reader, service), service.previous_spec.task):
+        for source in _volume_sources(spec):
+            named = _SERVICE_NAME.sub(name_of(service), source)
+            patterns.add(re.sub(r"(?s)\{\{.*", "*", named))
+    if "*" in patterns:  # That would be every team's volumes, so take the names that its tasks have.
+        patterns.remove("*")
+        for task in reader.find(Task, service_id=service.id):
+            node = NodeFacts.of(reader.get(Node, task.node_id) or Node())
+            patterns.update(expand(source, task, node) for source in _volume_sources(task.spec))
+    return patterns
+
+
+def _volume_sources(task: TaskSpec) -> list[str]:
+    return [mount.source for mount in task.container.mounts if mount.type == MOUNT_TYPE_VOLUME and mount.source]
 
 
 def _fewest_entries(team: Team, entries: set[str]) -> list[str]:
