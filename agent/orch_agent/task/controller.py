@@ -131,9 +131,12 @@ class TaskController:
         return not self.is_cleaned_up and not self._is_waiting
 
     def update(self, task: objects.Task) -> None:
-        """Applies a new desired state or new limits."""
+        """Applies a new desired state, new limits or a new owner."""
         if task.desired_state < self.task.desired_state:
             return  # The desired state never moves backwards.
+        if task.team != self.task.team and self._dependencies is not None:
+            with FaultBoundary(task.id):
+                self._context.records.write_task(task, self._dependencies)
         self.task = task
         self._pod.update(task)
 

@@ -413,3 +413,18 @@ def test_devices_are_reset_after_the_agent_has_failed(tmp_path: Path) -> None:
         assert (tmp_path / "reset").exists()
 
     play(scenario)
+
+
+def test_a_new_owner_is_saved(tmp_path: Path) -> None:
+    """An agent that restarts without a leader still confines the task, and its replacements, as its team's."""
+
+    async def scenario() -> None:
+        harness = make_harness(tmp_path)
+        running_task = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.controller.update(objects.Task(id="t1", desired_state=types.TASK_STATE_RUNNING, team="shop"))
+        assert [each.task.team for each in TaskRecords(tmp_path).load()] == ["shop"]
+        harness.runtime.end(0)
+        await running_task
+
+    play(scenario)
