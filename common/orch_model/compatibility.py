@@ -9,6 +9,7 @@ from typing import Final
 from google.protobuf.message import Message
 
 from orch_model.access.task_access import is_api_socket, socket_access
+from orch_model.access.teams import starts_with_team
 from orch_proto.objects_pb2 import Cluster, EngineDescription, Node, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
@@ -22,6 +23,8 @@ SCHEMA_RELEASE: Final = "0.2.0.dev0"
 AGENT_PROTOCOL_VERSION: Final = 3
 #: The first protocol version whose nodes know teams.
 TEAMS_PROTOCOL_VERSION: Final = 3
+#: Tells a manager of 0.1.0, in `NodeDescription.policies`, that a node gives every task a user namespace.
+USERNS_POLICY: Final = "userns-default"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")
 _NAMED_NODES: Final = 7
 
@@ -80,6 +83,11 @@ def with_versions(nodes: Sequence[Node]) -> str:
     )
     rest = f" and {len(names) - _NAMED_NODES} more" if len(names) > _NAMED_NODES else ""
     return ", ".join(names[:_NAMED_NODES]) + rest
+
+
+def prefix_covers(prefix: str, name: str) -> bool:
+    """Returns whether a stack prefix of 0.1.0 covered a name. Unlike a team's name, it could end with a separator."""
+    return name.startswith(prefix) if prefix.endswith(("-", "_")) else starts_with_team(name, prefix)
 
 
 def _relies_on_team(task: Task) -> bool:

@@ -14,6 +14,8 @@ PRUNED_LABEL: Final = "orch.pruned"
 KEPT_FOR_ROLLBACK: Final = "kept-for-rollback"
 #: Names the stack of an object, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
+#: On the cluster: an administrator has accepted what the conversion to teams has changed.
+UPGRADE_REVIEWED_LABEL: Final = "orch.upgrade-reviewed"
 
 
 def is_obsolete(item: Secret | Config) -> bool:

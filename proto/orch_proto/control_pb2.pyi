@@ -1577,7 +1577,7 @@ class SetTeamRequest(_message.Message):
 
     @_builtins.property
     def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With `adopt`: the names of the stacks, and of the services outside stacks, that stay with the administrators."""
+        """With `adopt`: the names of the stacks, and of the objects outside stacks, that stay with the administrators."""
 
     def __init__(
         self,
@@ -2795,6 +2795,7 @@ class ClusterInfoResponse(_message.Message):
     LEFT_BEHIND_VOLUMES_FIELD_NUMBER: _builtins.int
     FAULTED_NETWORKS_FIELD_NUMBER: _builtins.int
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
+    UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -2845,6 +2846,10 @@ class ClusterInfoResponse(_message.Message):
     def volumes_without_usable_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes among left_behind_volumes that have no copy which their users could mount."""
 
+    @_builtins.property
+    def upgrade_findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___UpgradeFinding]:
+        """The first few, and only for administrators."""
+
     def __init__(
         self,
         *,
@@ -2871,14 +2876,52 @@ class ClusterInfoResponse(_message.Message):
         left_behind_volumes: _abc.Iterable[_objects_pb2.VolumeCopy] | None = ...,
         faulted_networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
+        upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
+
+@_typing.final
+class UpgradeFinding(_message.Message):
+    """Something that an upgrade has left for the administrators to do. See `ClusterProblem` for the fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    subject: _builtins.str
+    """Such as "stack shop" or "user dave"."""
+    summary: _builtins.str
+    cause: _builtins.str
+    advice: _builtins.str
+    command: _builtins.str
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        command: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "command", b"command", "key", b"key", "subject", b"subject", "summary", b"summary"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpgradeFinding: _TypeAlias = UpgradeFinding  # noqa: Y015
 
 @_typing.final
 class BackupRequest(_message.Message):

@@ -1271,7 +1271,7 @@ class AssignedPolicy(_message.Message):
     """The overlay's UDP port, which builds must not reach; 0 for the default."""
     @_builtins.property
     def cluster(self) -> _specs_pb2.PolicyRules:
-        """`cluster`, `node` and `quotas` are for nodes of 0.1.0, and empty once the state is converted."""
+        """`cluster`, `node` and `quotas` are for nodes of 0.1.0."""
 
     @_builtins.property
     def node(self) -> _specs_pb2.PolicyRules: ...

@@ -525,6 +525,7 @@ class Cluster(_message.Message):
     ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     TEAMS_FIELD_NUMBER: _builtins.int
+    UPGRADE_NOTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unlock_key: _builtins.bytes
     """Set while autolock is on. Only `Control.GetUnlockKey` and `Control.UnlockKey` return it."""
@@ -558,6 +559,10 @@ class Cluster(_message.Message):
     def teams(self) -> _containers.MessageMap[_builtins.str, _specs_pb2.Team]:
         """By name. Only `Control.ListTeams` returns these."""
 
+    @_builtins.property
+    def upgrade_notes(self) -> Global___UpgradeNotes:
+        """Never in responses."""
+
     def __init__(
         self,
         *,
@@ -575,14 +580,157 @@ class Cluster(_message.Message):
         acme_thumbprint: _builtins.str = ...,
         fault: _builtins.str = ...,
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
+        upgrade_notes: Global___UpgradeNotes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec", "upgrade_notes", b"upgrade_notes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class UpgradeNotes(_message.Message):
+    """What the conversion of the state of 0.1.0 has taken away. It is only for `orch status`, and decides no access."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WITHHELD_FIELD_NUMBER: _builtins.int
+    DENY_RULES_FIELD_NUMBER: _builtins.int
+    OTHER_RULES_FIELD_NUMBER: _builtins.int
+    SOCKET_SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def withheld(self) -> _containers.RepeatedCompositeFieldContainer[Global___WithheldObjects]: ...
+    @_builtins.property
+    def deny_rules(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndedDenyRule]: ...
+    @_builtins.property
+    def other_rules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The other limits that have ended, in words."""
+
+    @_builtins.property
+    def socket_service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services whose Docker sockets have lost rights."""
+
+    def __init__(
+        self,
+        *,
+        withheld: _abc.Iterable[Global___WithheldObjects] | None = ...,
+        deny_rules: _abc.Iterable[Global___EndedDenyRule] | None = ...,
+        other_rules: _abc.Iterable[_builtins.str] | None = ...,
+        socket_service_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deny_rules", b"deny_rules", "other_rules", b"other_rules", "socket_service_ids", b"socket_service_ids", "withheld", b"withheld"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpgradeNotes: _TypeAlias = UpgradeNotes  # noqa: Y015
+
+@_typing.final
+class WithheldObjects(_message.Message):
+    """Stacks, and objects outside stacks, that a prefix covered and its team has not got. They depend on each other."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ReasonsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TEAM_FIELD_NUMBER: _builtins.int
+    REASONS_FIELD_NUMBER: _builtins.int
+    NEEDS_FIELD_NUMBER: _builtins.int
+    team: _builtins.str
+    @_builtins.property
+    def reasons(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By the objects' IDs."""
+
+    @_builtins.property
+    def needs(self) -> _containers.RepeatedCompositeFieldContainer[Global___TeamOption]: ...
+    def __init__(
+        self,
+        *,
+        team: _builtins.str = ...,
+        reasons: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        needs: _abc.Iterable[Global___TeamOption] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["needs", b"needs", "reasons", b"reasons", "team", b"team"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WithheldObjects: _TypeAlias = WithheldObjects  # noqa: Y015
+
+@_typing.final
+class TeamOption(_message.Message):
+    """An option of `orch team set`. An empty one stands for something that no option allows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPTION_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    option: _builtins.str
+    value: _builtins.str
+    def __init__(
+        self,
+        *,
+        option: _builtins.str = ...,
+        value: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["option", b"option", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TeamOption: _TypeAlias = TeamOption  # noqa: Y015
+
+@_typing.final
+class EndedDenyRule(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RULE_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    EXCEPTIONS_FIELD_NUMBER: _builtins.int
+    rule: _builtins.str
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def exceptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The allow rules within it."""
+
+    def __init__(
+        self,
+        *,
+        rule: _builtins.str = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        exceptions: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exceptions", b"exceptions", "node_ids", b"node_ids", "rule", b"rule"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndedDenyRule: _TypeAlias = EndedDenyRule  # noqa: Y015
 
 @_typing.final
 class EngineDescription(_message.Message):
@@ -688,7 +836,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only from nodes of 0.1.0: the privileges of `orchd --allow`."""
+        """Only for managers of 0.1.0: the privileges of `orchd --allow`."""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1674,10 +1822,12 @@ class Network(_message.Message):
 
     @_builtins.property
     def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only in the state of 0.1.0: the stack prefixes whose users may attach services, now or formerly."""
+        """Only in the state of 0.1.0: the stack prefixes whose users may attach services."""
 
     @_builtins.property
-    def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The stacks and services that were guests in 0.1.0 and have no team, as prefixes. Their names stay confined."""
+
     def __init__(
         self,
         *,

@@ -78,17 +78,18 @@ class OldHosts:
             _script(home / "install", installer)
             _script(home / "orch", f'#!/bin/sh\nexec {home}/bin/orch --host unix://{node.manager_socket} "$@"')
 
-    def upgrade(self, *, interrupt: bool = False, fail_on: str = "") -> Result:
+    def upgrade(self, *options: str, interrupt: bool = False, fail_on: str = "") -> Result:
         """Runs `orch node upgrade`.
 
         Args:
+            options: more options of the command.
             interrupt: kills the command while the daemon of its first node is stopped.
             fail_on: the node whose installer fails.
         """
         path = f"{self._directory}:{os.environ['PATH']}"
         env = {"PATH": path, "INTERRUPT": "yes" if interrupt else "", "FAIL_ON": fail_on}
         destinations = [f"--ssh={node.hostname}={node.hostname}" for node in self._playground.nodes]
-        return self._playground.orch("node", "upgrade", *destinations, env=env, ok=False, limit_s=150)
+        return self._playground.orch("node", "upgrade", *options, *destinations, env=env, ok=False, limit_s=150)
 
 
 def _unpack_release(tree: Path) -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -22,7 +23,7 @@ import pytest
 from cluster import playground_driver
 from cluster.node_registry import busybox_image
 from cluster.old_release import OLD_VERSION, OldHosts
-from cluster.playground_driver import Playground, on_node, task_processes, unique_subnet, wait_for
+from cluster.playground_driver import Playground, Result, on_node, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from cluster.web_clients import Site
 from orch_agent.daemon.upgrade import network_process_ids
@@ -56,6 +57,27 @@ services:
     deploy: {restart_policy: {delay: 0s}, placement: {constraints: [node.role == worker]}}
 volumes:
   data:
+"""
+#: The user with the prefix "shop-" deploys this as shop-eu.
+TEAM_STACK = """
+services:
+  web:
+    image: test:1
+    stop_signal: KILL
+    deploy:
+      restart_policy: {delay: 0s}
+      resources: {limits: {memory: 32M}}
+      placement: {constraints: [node.role == worker]}
+"""
+#: An administrator deploys this as shop-ops.
+PRIVILEGED_STACK = """
+services:
+  agent:
+    image: test:1
+    stop_signal: KILL
+    cap_add: [SYS_PTRACE]
+    volumes: ["/etc/passwd:/users:ro"]
+    deploy: {mode: global, restart_policy: {delay: 0s}, resources: {limits: {memory: 32M}}}
 """
 READ_BACKUP = """
 import sys, time
@@ -166,6 +188,61 @@ def check_pull(playground: Playground, stage: str) -> None:
     playground.wait_running(f"private_{stage}", 1, 60)
 
 
+def as_user(playground: Playground, name: str, *arguments: str, ok: bool = True) -> Result:
+    return playground.orch("--host", name, *arguments, ok=ok)
+
+
+def add_deployers(playground: Playground) -> None:
+    """Adds a user with a prefix and one without, two stacks within the prefix, a quota and a deny rule."""
+    for name, options in (("ci", ["--stack-prefix=shop-"]), ("all", [])):
+        file = str(playground.folder / f"{name}.orch-context")
+        playground.orch("cluster", "user", "add", "--role=deploy", *options, "-o", file, name)
+        playground.orch("context", "import", name, file)
+    playground.orch("quota", "set", "shop-", "--memory=1G")
+    playground.orch("cluster", "update", "--deny=host-pid")
+    as_user(playground, "ci", "deploy", "--name=shop-eu", playground.file(TEAM_STACK))
+    playground.deploy("shop-ops", PRIVILEGED_STACK, "--grant")
+
+
+def check_preview(playground: Playground, hosts: OldHosts) -> None:
+    """A dry run says what will change."""
+    result = hosts.upgrade("--dry-run")
+    for text in ("team shop has", "stacks: shop-eu\n", "stack shop-ops has", "user all has", "orchd --deny host-pid"):
+        assert text in result.stdout, result
+    assert not upgraded(playground)
+
+
+def check_privileged_healing(playground: Playground) -> None:
+    """Old and new nodes replace the tasks that had grants, and those under a quota."""
+    counts = {"shop-ops_agent": 4, "shop-eu_web": 1}
+    tasks = [task for name, count in counts.items() for task in playground.wait_running(name, count)]
+    for task in tasks:
+        os.kill(task.status.container.pid, signal.SIGKILL)
+    killed = {task.id for task in tasks}
+    wait_for(lambda: killed.isdisjoint(task.id for task in playground.running()), "the tasks to fail", 60)
+    for name, count in counts.items():
+        playground.wait_running(name, count, 60)
+
+
+def check_access(playground: Playground) -> None:
+    """The certificates of the old release reach the team's stack, and nothing else."""
+    as_user(playground, "ci", "deploy", "--name=shop-eu", playground.file(TEAM_STACK))
+    as_user(playground, "ci", "exec", "shop-eu_web", "true")
+    assert as_user(playground, "ci", "exec", "shop-ops_agent", "true", ok=False).status
+    assert "must belong to a team" in as_user(playground, "all", "ps", ok=False).stderr
+
+
+def follow_advice(playground: Playground) -> None:
+    """What `orch status` says ends its findings. The nodes have been upgraded with ORCHD_DENY."""
+    problems = json.loads(playground.orch("status", "--format=json", ok=False).stdout)["problems"]
+    commands = {each["name"]: each["command"] for each in problems if "--upgrade-reviewed" in each["advice"]}
+    assert commands.keys() == {"user all", "stack shop-ops"}
+    playground.orch(*shlex.split(commands["stack shop-ops"])[1:], "--force")
+    as_user(playground, "ci", "deploy", "--name=shop-ops", playground.file(PRIVILEGED_STACK))
+    assert "shop-ops" not in playground.orch("status", ok=False).stdout
+    playground.orch("cluster", "update", "--upgrade-reviewed")
+
+
 def check_healing(playground: Playground) -> None:
     """The worker gets a replacement for a task that dies, with the data of its volume."""
     (task,) = playground.wait_running("app_db", 1)
@@ -182,6 +259,8 @@ def check_old_leader(playground: Playground, old: int) -> None:
     assert f"node-{old} ({OLD_VERSION}), node-{WORKER} ({OLD_VERSION})" in status
     assert "orch node upgrade" in status
     assert "paused" not in status
+    assert all(node.description.policies == ["host-uts"] for node in nodes(playground).values())
+    check_privileged_healing(playground)
 
 
 def check_new_leader(playground: Playground, hosts: OldHosts, old: int) -> None:
@@ -193,6 +272,7 @@ def check_new_leader(playground: Playground, hosts: OldHosts, old: int) -> None:
     assert "changes are paused" in playground.orch("status", ok=False).stdout
     playground.orch("cluster", "update", "--dispatcher-heartbeat", "4s")
     check_healing(playground)
+    check_privileged_healing(playground)
     check_pull(playground, "halfway")
     backup = playground.folder / "halfway.backup"
     playground.orch("cluster", "backup", str(backup), node=playground.leader())
@@ -210,9 +290,13 @@ def check_old_worker(playground: Playground, hosts: OldHosts) -> None:
     assert f"node-{WORKER} ({OLD_VERSION})" in playground.orch("status", ok=False).stdout
     with old_command(hosts):
         playground.orch("config", "rm", "halfway")
+        playground.orch("cluster", "update", "--name=upgraded")
+        assert "orch team" in playground.orch("cluster", "update", "--deny=gpus", ok=False).stderr
         assert "too old" in playground.orch("registry", "ls", ok=False).stderr
         check_pull(playground, "converted")
         check_healing(playground)
+        check_privileged_healing(playground)
+        check_access(playground)
         assert f"runs {VERSION}, which is newer" in hosts.upgrade().stderr
 
 
@@ -241,10 +325,13 @@ def check_old_containers(playground: Playground) -> None:
 @pytest.mark.promise
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is missing (Debian: haproxy)")
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
-def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
+def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """No container stops, no request fails and no node counts as down, wherever the upgrade is interrupted."""
     playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=3, workers=1)
     hosts = OldHosts(playground)
+    monkeypatch.setenv("ORCH_CONFIG", str(tmp_path / "config"))
+    monkeypatch.setenv("ORCHD_DENY", "host-pid")  # the old release ignores it
+    monkeypatch.setenv("ORCHD_ALLOW", "host-uts")
     with ExitStack() as stack:
         with old_command(hosts):
             stack.enter_context(running_playground(playground))
@@ -253,6 +340,8 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
             playground.orch("exec", "app_db", "sh", "-c", "echo kept > /data/rows")
             deploy_private_images(playground, stack, busybox)
             check_pull(playground, "before")
+            add_deployers(playground)
+        check_preview(playground, hosts)
         assert {node.description.engine.version for node in nodes(playground).values()} == {OLD_VERSION}
         before = task_processes([*playground.wait_running("app_web", 4), *playground.wait_running("app_proxied", 1)])
         since, old_helpers = ready_since(playground), helpers(playground)
@@ -270,11 +359,21 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
             assert "no space left" in hosts.upgrade(fail_on=f"node-{WORKER}").stderr
             check_old_worker(playground, hosts)
 
-            for service in ("app_db", "private_before", "private_halfway", "private_converted"):
+            for service in (
+                "app_db",
+                "private_before",
+                "private_halfway",
+                "private_converted",
+                "shop-eu_web",
+                "shop-ops_agent",
+            ):
                 before |= task_processes(playground.running(service))
             result = hosts.upgrade()
             assert f"All nodes run orch {VERSION}." in result.stdout, result
             playground.deploy("app", STACK)
+            playground.deploy("shop-ops", PRIVILEGED_STACK)
+            check_access(playground)
+            follow_advice(playground)
 
         assert task_processes(playground.running()) == before, playground.log_tail(100)
         assert ready_since(playground) == since

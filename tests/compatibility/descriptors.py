@@ -24,6 +24,8 @@ UPGRADE_CALLS = (
     "Control.Get", "Control.List", "Control.ClusterInfo", "Control.GetUnlockKey", "Control.Backup",
     "Control.Update", "Control.Remove", "Daemon.NodeInfo",
 )  # fmt: skip
+#: Fields of 0.1.0 that have kept their numbers and values under a new name.
+RENAMED_FIELDS = {"stack_prefix": "team"}
 _PACKAGE = ".orch.v1."
 
 
@@ -100,7 +102,7 @@ def _of_message(scope: str, message: DescriptorProto) -> Iterator[_Declaration]:
         kind = f"{FieldDescriptorProto.Label.Name(field.label)} {FieldDescriptorProto.Type.Name(field.type)}"
         # `optional` is a oneof as well.
         oneof = f" in {message.oneof_decl[field.oneof_index].name}" if field.HasField("oneof_index") else ""
-        text = f"{name}.{field.name} = {field.number}, {kind}{field.type_name}{oneof}"
+        text = f"{name}.{RENAMED_FIELDS.get(field.name, field.name)} = {field.number}, {kind}{field.type_name}{oneof}"
         yield _Declaration(name, field.number, text, (field.type_name,))
     for nested in message.nested_type:
         yield from _of_message(name, nested)

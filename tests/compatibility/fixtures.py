@@ -15,6 +15,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 import orch
+from compatibility.descriptors import RENAMED_FIELDS
 from orch_manager.store.schema import StoreObject
 
 DIRECTORY = Path(__file__).parent
@@ -73,7 +74,7 @@ def losses(recorded: Any, found: Any, path: str = "") -> Iterator[str]:
     """Yields the recorded values that are missing or have changed. A later version may add keys."""
     if isinstance(recorded, dict) and isinstance(found, dict):
         for key, value in recorded.items():
-            yield from losses(value, found.get(key), f"{path}/{key}")
+            yield from losses(value, found.get(RENAMED_FIELDS.get(key, key)), f"{path}/{key}")
     elif isinstance(recorded, list) and isinstance(found, list) and len(recorded) == len(found):
         for position, pair in enumerate(zip(recorded, found, strict=True)):
             yield from losses(*pair, f"{path}/{position}")

@@ -122,6 +122,16 @@ def test_backup(release: Release, tmp_path: Path) -> None:
     assert is_issued_by(restored.identity.certificate_pem, [worker.roots_pem])
 
 
+async def check_teams(client: orch.Client) -> None:
+    """The recorded stack mounts a file of the host, and routes a host that its prefix was not granted."""
+    shop, other = await client.teams.list()
+    assert (shop.members, shop.team.domains, shop.stacks, other.team.tasks) == (["ci"], ["*.example.com"], [], 20)
+    info = await client.cluster.info()
+    assert not info.cluster.HasField("upgrade_notes")
+    (finding,) = info.upgrade_findings
+    assert finding.command == "orch team set shop --allow bind-ro:/bin/busybox --domain shop.localhost --adopt"
+
+
 @pytest.mark.parametrize("source", ["directory", "backup"])
 def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str) -> None:
     """A manager converts the state, serves its history, and finds nothing to change in the same stack file."""
@@ -152,6 +162,8 @@ def test_manager_serves_the_state(release: Release, tmp_path: Path, source: str)
                     assert not list(losses(release.expected["history"], await read_history(client)))
                 plan = await client.stacks.plan(stack, resolve_image="changed")
                 assert [as_json(change) for change in plan.changes if change.change != CHANGE_KIND_NONE] == []
+                if str(release) == "0.1.0":
+                    await check_teams(client)
         finally:
             stop.set()
             await running

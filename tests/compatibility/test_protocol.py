@@ -97,7 +97,7 @@ def test_the_rest_of_the_protocol_may_change() -> None:
         number = message.field.pop().number
         message.reserved_range.add(start=number, end=number + 1)
 
-    assert not changed("Control.ShareNetwork", lambda method: setattr(method, "name", "Other"))
+    assert not changed("Control.Rebalance", lambda method: setattr(method, "name", "Other"))
     assert not changed("ApplyStackRequest", lambda message: message.field.pop())
     assert changed("UpdateRequest", lambda message: message.field.pop())
     assert not changed("UpdateRequest", retire)

@@ -18,6 +18,7 @@ from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
 from orch_model.access import privileges
+from orch_model.compatibility import USERNS_POLICY
 from orch_model.generic_resources import parse_offers
 from orch_network.protocol import ForwardingMode
 from orch_proto import defaults
@@ -52,6 +53,8 @@ class DaemonOptions:
     slirp_socket: Path | None = None
     #: The privileges that this node refuses to all containers. See `orch_model.access.privileges`.
     deny: tuple[str, ...] = ()
+    #: The rules of ``--allow``. During an upgrade, a leader of 0.1.0 still places tasks by them.
+    former_policies: tuple[str, ...] = ()
     #: Whether tasks get a user namespace by default.
     userns: bool = False
     generic_resources: tuple[GenericResource, ...] = ()
@@ -276,8 +279,10 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if userns not in ("true", "false"):
         parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
     values["userns"] |= userns == "true"
+    allowed = (*(values.pop("allow") or ()), *os.environ.get("ORCHD_ALLOW", "").split())
+    values["former_policies"] = (*allowed, USERNS_POLICY) if values["userns"] else allowed
     # An error would keep an upgraded node from starting.
-    if values.pop("allow") or os.environ.get("ORCHD_ALLOW"):
+    if allowed:
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
     values["page"] = _page_options(parser, values)
     as_root = os.geteuid() == 0

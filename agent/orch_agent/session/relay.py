@@ -36,6 +36,7 @@ from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import RegistryDenied
 from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
+from orch_model.access.image_scope import repository_of
 from orch_model.access.paths import is_task_id
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts, container_key
@@ -146,7 +147,8 @@ class RelayServer:
         return self._image_slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
 
     async def _serve_call(self, call: calls.RelayCall, client: ClientStream) -> None:
-        scope = {"team": call.team, "reserved_images": " ".join(call.reserved_images)}
+        reserved = map(repository_of, call.reserved_images)  # A leader of 0.1.0 also reserves single tags.
+        scope = {"team": call.team, "reserved_images": " ".join(reserved)}
         match call.WhichOneof("call"):
             case "logs":
                 await self._serve_logs(call.logs, client)

@@ -17,7 +17,15 @@ from orch_cli.hosts import decisions
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
 from orch_cli.hosts.facts import ORCH, SYSTEM_HOST, read_facts
 from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command, ssh_host
-from orch_cli.hosts.steps import install, refuse, report, settled_view, wait_until_converted, wait_until_ready
+from orch_cli.hosts.steps import (
+    install,
+    print_conversion,
+    refuse,
+    report,
+    settled_view,
+    wait_until_converted,
+    wait_until_ready,
+)
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
 from orch_model.nodes import node_role
@@ -160,7 +168,7 @@ def _configure_upgrade(parser: argparse.ArgumentParser) -> None:
         metavar="NODE=[USER@]HOST[:PORT]",
         help=f"where to log in for a node (default: its label {SSH_LABEL}, which `orch node add` sets)",
     )
-    parser.add_argument("--dry-run", action="store_true", help="log in and check the nodes, but only print the order")
+    parser.add_argument("--dry-run", action="store_true", help="only check the nodes, and print what would change")
     parser.add_argument("--skip-down", action="store_true", help="leave out nodes that are down or unhealthy")
     parser.add_argument("--force", action="store_true", help="restart a manager even if that interrupts the quorum")
 
@@ -186,6 +194,7 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
             report(shell, f"{name} ({node_role(node)}) is to go from {node.description.engine.version} to {VERSION}")
 
         plan = await pending()
+        await print_conversion(cluster)
         destinations = {own_id: ""}
         for name, destination in parse_pairs(arguments.ssh, "destination").items():
             ssh_command(destination)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import io
 import time
+from asyncio.subprocess import PIPE
 from collections.abc import Iterable
 from functools import cache
 from typing import Final
@@ -15,7 +17,9 @@ from orch_cli.hosts.decisions import Refusal, may_be_restarting, trouble
 from orch_cli.hosts.facts import ORCH, read_facts
 from orch_cli.hosts.installer import installer_archive
 from orch_cli.hosts.shell import RootShell, piped
+from orch_cli.output.escaping import escape_line
 from orch_model.compatibility import PAUSED, is_converted, old_managers, pause_reason
+from orch_playground.tools import PYTHON_MODULE
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
@@ -99,6 +103,30 @@ async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoRes
             note(f"waiting up to {_SETTLE_TIMEOUT_S} s for the manager on {missing}, which may be restarting")
             noted = missing
         await asyncio.sleep(_POLL_S)
+
+
+async def print_conversion(cluster: orch.Client) -> None:
+    """Prints what the conversion of the state will change. The manager's own code tries it on a backup in memory.
+
+    Raises:
+        CliError: the conversion fails, as it would on the leader.
+    """
+    if is_converted(await cluster.cluster.get()):
+        return
+    backup = io.BytesIO()
+    await cluster.cluster.backup(backup)
+    command = (*PYTHON_MODULE, "orch_manager.upgrade.preview")
+    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE)
+    output, errors = await process.communicate(backup.getvalue())
+    if process.returncode:
+        reason = errors.decode(errors="replace").strip().rpartition("\n")[2] or f"exit status {process.returncode}"
+        why = f"a trial conversion of its state has failed: {reason}"
+        raise CliError("cannot upgrade the cluster", why, "nothing was changed; please report this as a bug")
+    if output:
+        print("Teams replace stack prefixes, grants and policies. No task is stopped. After the upgrade:")
+        for line in output.decode().splitlines():
+            print(f"  {escape_line(line)}")
+        print("`orch status` will list what is left to do.", flush=True)
 
 
 async def wait_until_converted(cluster: orch.Client) -> None:

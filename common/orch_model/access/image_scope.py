@@ -40,16 +40,16 @@ class ImageScope:
 
     def refusal(self, reference: str) -> tuple[str, str, str] | None:
         """Returns what failed, why, and what to do if the caller may not assign a name; None if they may."""
+        what, name = f"cannot name an image {reference}", repository_of(reference)
+        if is_reserved(name, self.reserved):
+            return what, "that name is reserved for the administrators", "choose another name, or ask an admin"
         if not self.team:
             return None
-        what, name = f"cannot name an image {reference}", repository_of(reference)
         if "@" in reference:
             return what, "only a registry can assign a digest", "leave out the @ part"
         if "/" in name or "_" not in name or not starts_with_team(name, self.team):
             why = f"other stacks could run it, and team {self.team} has only the stacks {team_names(self.team)}"
             return what, why, f"use a name of the form STACK_NAME, such as {self.team}_web:1"
-        if is_reserved(name, self.reserved):
-            return what, "that name is reserved for the administrators", "choose another name, or ask an admin"
         return None
 
 

@@ -83,6 +83,11 @@ def stated_team(teams: Teams, stated: str) -> Team | None:
     return team if team is not None and stated in (team.name, team.former_prefix) else None
 
 
+def lacks_team(teams: Teams, role: str, stated: str) -> bool:
+    """Returns whether a user or a socket of 0.1.0 states what fits no team, or is a deployer and states nothing."""
+    return stated_team(teams, stated) is None if stated else role == "deploy"
+
+
 def default_network_name(team: str) -> str:
     """Returns the stored name of the network for containers that name none. Each team has its own."""
     return f"{stated_name(team)}_{defaults.STANDALONE_NETWORK}" if team else defaults.STANDALONE_NETWORK

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from orch_consensus.engine import Suffrage
@@ -26,6 +27,8 @@ from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.volume_copies import has_usable_copy, known_state
 from orch_manager.store.store import Store
+from orch_manager.upgrade.findings import upgrade_findings
+from orch_model.compatibility import is_converted
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
 from orch_model.volumes.copies import must_keep
@@ -33,6 +36,7 @@ from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
 from orch_rpc import backups
+from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
@@ -42,6 +46,7 @@ _PART_BYTES: Final = 1024 * 1024
 #: How many faulted objects the cluster's status names.
 _FAULT_WARNINGS: Final = 10
 _LEFT_BEHIND_VOLUMES: Final = 100
+_UPGRADE_FINDINGS: Final = 50
 
 
 class ClusterApi:
@@ -216,6 +221,8 @@ class ClusterApi:
             for node in nodes
             if (problems := node_problems(node))
         )
+        if is_admin(current_call().caller) and is_converted(response.cluster):
+            response.upgrade_findings.extend(islice(upgrade_findings(self._store), _UPGRADE_FINDINGS))
         response.nodes_by_state.update(Counter(node_status(node) for node in nodes))
         response.tasks_by_state.update(self._census.by_state())
         return response

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 from orch_manager.store.tables import StoreReader
-from orch_model.access.teams import ADMINISTRATORS
+from orch_model.compatibility import prefix_covers
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
-from orch_proto.objects_pb2 import Config, Network, Secret, Service
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
 
@@ -29,9 +29,14 @@ def joined_networks(reader: StoreReader, spec: TaskSpec) -> Sequence[NetworkAtta
     return spec.networks if ingress is None else [NetworkAttachmentConfig(target=ingress.id)]
 
 
-def is_guest(service: Service, network: Network) -> bool:
+def is_guest(reader: StoreReader, service: Service, network: Network) -> bool:
     """Returns whether a team's service is on another owner's network, so that its names there are not trusted."""
-    return service.team not in (ADMINISTRATORS, network.team) and not network.spec.ingress
+    if service.team:
+        return service.team != network.team and not network.spec.ingress
+    # The guests of 0.1.0 have no team before the conversion, and some never get one.
+    stack = reader.get(Stack, service.stack_id)
+    name = stack.annotations.name if stack else service.spec.annotations.name
+    return any(prefix_covers(prefix, name) for prefix in (*network.shared_with, *network.formerly_shared_with))
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:

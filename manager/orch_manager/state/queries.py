@@ -101,6 +101,7 @@ def redacted(item: StoreObject) -> Object:
         copied.ClearField("event_key")
         copied.ClearField("page_sessions")
         copied.ClearField("teams")
+        copied.ClearField("upgrade_notes")
         view = copied
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)

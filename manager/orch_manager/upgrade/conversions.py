@@ -4,6 +4,7 @@ A conversion is a function of a transaction. It writes with `create`, `update` a
 conversions before it have written. It runs in a thread and may be retried, so it must have no other effect.
 
 All conversions and the new `Cluster.schema_version` are one transaction, so the state is never half converted.
+Only the grants of 0.1.0 may be too much for that. This version never reads them, so they can go in earlier ones.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from orch_manager.state.logins import unconverted_logins
 from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_manager.upgrade.grants import drop_grants
+from orch_manager.upgrade.teams import convert_prefixes
 from orch_model.compatibility import SCHEMA_VERSION, schema_of
 from orch_proto.objects_pb2 import Cluster, Secret, VolumeCopy
 
@@ -42,12 +45,14 @@ def _keep_superseded_copies(transaction: Transaction) -> None:
 
 #: For each schema version, the conversions that lead to it from the version before, in order.
 CONVERSIONS: Final[Mapping[int, Sequence[Conversion]]] = {
-    2: (convert_logins, _keep_superseded_copies),
+    2: (convert_logins, _keep_superseded_copies, convert_prefixes),
 }
 
 
 def convert(transaction: Transaction) -> None:
-    """Brings the state to `SCHEMA_VERSION`."""
+    """Brings the state to `SCHEMA_VERSION`, or a large one closer to it. Repeat it until `is_converted` is true."""
+    if not drop_grants(transaction):
+        return
     for version in range(schema_of(cluster_of(transaction)) + 1, SCHEMA_VERSION + 1):
         for conversion in CONVERSIONS[version]:
             conversion(transaction)

@@ -62,7 +62,7 @@ class Converter:
         if self.awaited_managers(transaction):
             return False  # an old node was promoted while this write was queued
         convert(transaction)
-        return True
+        return is_converted(cluster_of(transaction))
 
 
 def check_manager_version(reader: StoreReader, version: str, what: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import io
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -25,6 +26,7 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade import conversions, converter, gate
 from orch_manager.upgrade.gate import is_paused
 from orch_model.compatibility import SCHEMA_VERSION, reads_schema
+from orch_model.labels import UPGRADE_REVIEWED_LABEL
 from orch_model.volumes.copies import keep_refusal
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
@@ -275,3 +277,45 @@ def test_a_new_client_explains_a_call_that_an_old_manager_lacks() -> None:
     """0.1.0 answers only with gRPC's own words."""
     error = from_status(grpc.StatusCode.UNIMPLEMENTED, "Method not found!", doing="list the registry logins")
     assert "orch node upgrade" in error.advice
+
+
+def test_only_users_with_a_team_keep_their_access(tmp_path: Path) -> None:
+    """The others' pages are signed out: they would share the readers' feed. Only administrators are told."""
+    prefixes = {"ci": "shop-", "all": "", "nested": "shop-eu"}
+
+    def add_users(transaction: Transaction) -> None:
+        cluster = transaction.edit(Cluster, cluster_of(transaction).id)
+        for name, prefix in prefixes.items():
+            cluster.users.add(name=name, role="deploy", team=prefix).certificates.add(not_after_unix_ms=2**60)
+            session = cluster.page_sessions.add(user=name, role="deploy", team=prefix, ends_at_unix_ms=2**60)
+            session.token_digest = hashlib.sha256(name.encode()).digest()
+        transaction.update(cluster)
+
+    async def scenario() -> None:
+        async with halfway(tmp_path) as (_, store, client):
+
+            async def info(name: str, role: orch.UserRole = orch.UserRole.DEPLOY) -> control.ClusterInfoResponse:
+                return await client.for_page(orch.Principal(name, role, prefixes.get(name, ""))).cluster.info()
+
+            async def signed_in() -> set[str]:
+                return {each.session.user for each in await client.page.sessions(list(prefixes)) if not each.reason}
+
+            async def reported() -> set[str]:
+                return {each.name for each in await client.cluster.status() if each.key.startswith("cluster/upgrade/")}
+
+            await store.update(add_users, reason="test")
+            assert await signed_in() == {"ci", "nested"}
+            assert not await reported()
+            await store.update(report_new_version, reason="test")
+            await wait_converted(store)
+            assert await signed_in() == {"ci"}
+            assert (await info("ci")).team == "shop"
+            for name in ("all", "nested"):
+                with raises_with(orch.PermissionDenied, f"orch cluster user add {name} --team"):
+                    await info(name)
+            assert await reported() == {"user all", "user nested"}
+            assert not (await info("reader", orch.UserRole.READ)).upgrade_findings
+            await client.cluster.edit(lambda spec: spec.annotations.labels.update({UPGRADE_REVIEWED_LABEL: "true"}))
+            assert not await reported()
+
+    asyncio.run(scenario())

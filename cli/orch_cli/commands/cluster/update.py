@@ -9,6 +9,7 @@ from typing import Any, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError, path_errors
 from orch_cli.handler import CommandHandler
+from orch_model.labels import UPGRADE_REVIEWED_LABEL
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 from orch_support.units import parse_duration_ms
 
@@ -45,6 +46,11 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         type=int,
         metavar="PORT",
         help="UDP port for traffic between tasks (default: 4789)",
+    )
+    parser.add_argument(
+        "--upgrade-reviewed",
+        action="store_true",
+        help="stop listing in orch status what the upgrade from 0.1.0 has changed",
     )
     routes = parser.add_argument_group("routes", 'An empty value ("") restores the default.')
     routes.add_argument(
@@ -100,13 +106,15 @@ async def _run_update(arguments: argparse.Namespace) -> int:
         arguments.data_path_port,
     )
     ingress = _ingress_settings(arguments)
-    if all(value is None for value in settings) and not ingress:
+    if all(value is None for value in settings) and not ingress and not arguments.upgrade_reviewed:
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
 
     def edit(spec: ClusterSpec) -> None:
         for field, value in ingress.items():
             spec.ingress.ClearField(field)  # type: ignore[arg-type]
             spec.ingress.MergeFrom(IngressConfig(**{field: value}))
+        if arguments.upgrade_reviewed:
+            spec.annotations.labels[UPGRADE_REVIEWED_LABEL] = "true"
         if arguments.name is not None:
             spec.annotations.name = arguments.name
         if arguments.cert_expiry is not None:
