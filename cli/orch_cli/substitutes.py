@@ -1,4 +1,4 @@
-"""What to use instead of the docker commands that orch does not have."""
+"""What to use instead of the docker commands that orch does not have, and of its own that it no longer has."""
 
 from typing import Final
 
@@ -32,4 +32,27 @@ SUBSTITUTES: Final = {
     "task prune": "old tasks are removed automatically; use `orch rm` for containers from `orch run`",
     "trust": "orch checks no signatures; name the image by its digest, as in `orch pull NAME@sha256:...`",
     "volume update": "volumes cannot be changed; make a new one with `orch volume create`",
+}
+
+_ALLOW: Final = "use `orch team set TEAM --allow PRIVILEGE`; administrators' own stacks need no permission"
+_DENY: Final = "start a node with `orchd --deny PRIVILEGE` to refuse a privilege to everyone"
+_REVOKE: Final = "use `orch team set TEAM --allow-rm PRIVILEGE`"
+#: Advice for the commands and flags of 0.1.0, keyed in the same way.
+REMOVED: Final = {
+    "cluster policy": "`orch team inspect TEAM` shows what a team may use, `orch node inspect NODE` what a node denies",
+    "cluster update --allow": _ALLOW,
+    "cluster update --deny": _DENY,
+    "cluster update --no-strict-policy": _ALLOW,
+    "cluster update --policy-rm": _REVOKE,
+    "cluster update --strict-policy": _DENY,
+    "cluster user add --stack-prefix": "use `orch team set TEAM`, then `orch cluster user add NAME --team TEAM`",
+    "domain": "use `orch team set TEAM --domain DOMAIN` or --domain-rm; `orch team inspect TEAM` lists the domains",
+    "network share": "use `orch team set TEAM --network NETWORK`",
+    "network unshare": "use `orch team set TEAM --network-rm NETWORK`",
+    "node update --allow": _ALLOW,
+    "node update --deny": _DENY,
+    "node update --policy-rm": _REVOKE,
+    "quota": "use `orch team set TEAM --tasks COUNT --memory SIZE --ports LIST`; `orch team ls` shows the usage",
+    "stack grant": _ALLOW,
+    "stack revoke": _REVOKE,
 }

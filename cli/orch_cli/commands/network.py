@@ -30,7 +30,7 @@ NETWORKS: Final = Listing(
         ("IPv6", "IPV6"),
         ("Internal", "INTERNAL"),
         ("Attachable", "ATTACHABLE"),
-        ("SharedWith", "SHARED WITH"),
+        ("Team", "TEAM"),
         ("Labels", "LABELS"),
         ("CreatedAt", "CREATED AT"),
     ),

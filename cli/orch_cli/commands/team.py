@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, print_listing
-from orch_cli.output.units import format_memory
+from orch_cli.output.inspection import print_inspected
+from orch_cli.output.listing import add_list_options, print_listing
+from orch_cli.output.teams import TEAMS, UNLIMITED, team_document, team_row, team_text
 from orch_compose.syntax.short_forms import parse_port_range
 from orch_model.access.privileges import normalize
 from orch_model.ingress.parsing import parse_host
@@ -20,12 +21,7 @@ from orch_proto.specs_pb2 import Team
 from orch_support.text import is_decimal
 from orch_support.units import parse_size_bytes
 
-_UNLIMITED: Final = "unlimited"
 _DEFAULT: Final = "default"
-_TEAMS: Final = Listing(
-    columns=(("Name", "NAME"), ("Members", "MEMBERS"), ("Stacks", "STACKS"), ("Tasks", "TASKS"), ("Memory", "MEMORY")),
-    quiet="Name",
-)
 
 
 class _ListOption(NamedTuple):
@@ -56,8 +52,8 @@ def _configure_set(parser: argparse.ArgumentParser) -> None:
         repeatable(f"--{option.name}", help=f"{option.help}; repeatable")
         repeatable(f"--{option.name}-rm", help=f"undo --{option.name}")
     parser.add_argument("--ports", metavar="LIST", help=f"all ports that it may publish (443,8000-8099), or {_DEFAULT}")
-    parser.add_argument("--tasks", metavar="COUNT", help=f"total number of tasks, or {_UNLIMITED}")
-    parser.add_argument("--memory", metavar="SIZE", help=f"total of their memory limits (8G), or {_UNLIMITED}")
+    parser.add_argument("--tasks", metavar="COUNT", help=f"total number of tasks, or {UNLIMITED}")
+    parser.add_argument("--memory", metavar="SIZE", help=f"total of their memory limits (8G), or {UNLIMITED}")
     parser.add_argument("--adopt", action="store_true", help="give it the existing objects that have its names")
     parser.add_argument(
         "--except",
@@ -101,13 +97,13 @@ def _edit_lists(team: Team, arguments: argparse.Namespace) -> None:
 
 
 def _edit_limits(team: Team, arguments: argparse.Namespace) -> None:
-    if arguments.tasks == _UNLIMITED:
+    if arguments.tasks == UNLIMITED:
         team.ClearField("tasks")
     elif arguments.tasks is not None:
         if not is_decimal(arguments.tasks):
             raise ValueError(f"{arguments.tasks!r} is not a valid number of tasks")
         team.tasks = int(arguments.tasks)
-    if arguments.memory == _UNLIMITED:
+    if arguments.memory == UNLIMITED:
         team.ClearField("memory_bytes")
     elif arguments.memory is not None:
         team.memory_bytes = parse_size_bytes(arguments.memory)
@@ -140,33 +136,31 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
         return await for_each(arguments.names, remove)
 
 
-def _row(summary: TeamSummary) -> dict[str, str]:
-    team = summary.team
-    most_memory = format_memory(team.memory_bytes) if team.HasField("memory_bytes") else _UNLIMITED
-    return {
-        "Name": team.name,
-        "Members": ", ".join(summary.members),
-        "Stacks": ", ".join(summary.stacks),
-        "Tasks": f"{summary.tasks} of {team.tasks if team.HasField('tasks') else _UNLIMITED}",
-        "Memory": f"{format_memory(summary.memory_bytes)} of {most_memory}",
-    }
-
-
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         summaries = await cluster.teams.list()
-    print_listing(_TEAMS, [_row(summary) for summary in summaries], arguments)
+    print_listing(TEAMS, [team_row(summary) for summary in summaries], arguments)
     return EXIT_OK
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="TEAM")
+    parser.add_argument("names", nargs="+", metavar="TEAM")
+    parser.add_argument("-f", "--format", default="", help="json or a Go template, instead of text")
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
+    found: list[TeamSummary] = []
     async with connect(arguments) as cluster:
-        print(await cluster.teams.get(arguments.name))
-    return EXIT_OK
+
+        async def find(name: str) -> None:
+            found.append(await cluster.teams.get(name))
+
+        status = await for_each(arguments.names, find)
+    if arguments.format:
+        print_inspected(arguments, [team_document(summary) for summary in found])
+    elif found:
+        print("\n\n".join(map(team_text, found)))
+    return status
 
 
 SET: Final = CommandHandler(_configure_set, _run_set)

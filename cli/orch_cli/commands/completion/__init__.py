@@ -11,6 +11,7 @@ CLUSTER_KINDS: Final = (
     "service",
     "stack",
     "task",
+    "team",
     "user",
     "volume",
 )

@@ -58,6 +58,8 @@ async def _names(cluster: orch.Client, kind: str) -> Iterable[str]:
             return map(slot_name, await cluster.tasks.list(brief=True, desired_state="running"))
         case "stack":
             return [stack.annotations.name for stack in await cluster.stacks.list(brief=True)]
+        case "team":
+            return [summary.team.name for summary in await cluster.teams.list()]
         case "node":
             return [node.spec.annotations.name or node.description.hostname for node in await cluster.nodes.list()]
         case "user" | "volume":

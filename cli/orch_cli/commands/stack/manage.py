@@ -18,10 +18,18 @@ from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_proto.objects_pb2 import Stack
 
+_TEAM: Final = ("Team", "TEAM")
 STACKS: Final = Listing(
     columns=(("Name", "NAME"), ("Services", "SERVICES")),
     quiet="Name",
-    extra=(("ID", "ID"), ("Version", "VERSION"), ("Updated", "UPDATED"), ("Author", "AUTHOR"), ("State", "STATE")),
+    extra=(
+        ("ID", "ID"),
+        ("Version", "VERSION"),
+        ("Updated", "UPDATED"),
+        ("Author", "AUTHOR"),
+        ("State", "STATE"),
+        _TEAM,
+    ),
 )
 
 
@@ -36,6 +44,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             "ID": stack.id,
             "Name": stack.annotations.name,
             "Services": str(len(stack.current.spec.services)),
+            "Team": stack.team,
             "Version": str(stack.current.number),
             "Updated": format_ago(stack.current.deployed_at_unix_ms),
             "Author": stack.current.author,
@@ -44,7 +53,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         for stack in stacks
     ]
     rows.sort(key=lambda row: natural_key(row["Name"]))
-    print_listing(STACKS, rows, arguments)
+    columns = (*STACKS.columns, _TEAM) if any(stack.team for stack in stacks) else STACKS.columns
+    print_listing(STACKS._replace(columns=columns), rows, arguments)
     return EXIT_OK
 
 

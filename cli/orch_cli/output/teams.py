@@ -1,0 +1,125 @@
+"""Describes a team: as a row, as fields for scripts, and in words."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from orch_cli.output.listing import Listing
+from orch_cli.output.units import format_memory
+from orch_model.access.allowance import allows_privilege, directories_of, format_ports
+from orch_model.access.privileges import BIND, BIND_READ_ONLY, DOCKER_API, bind_privilege
+from orch_model.access.risks import is_safe_for_team
+from orch_model.access.task_access import API_ROLES
+from orch_model.access.teams import team_names
+from orch_proto import defaults
+from orch_proto.control_pb2 import TeamSummary
+from orch_proto.specs_pb2 import Team
+
+UNLIMITED: Final = "unlimited"
+TEAMS: Final = Listing(
+    columns=(("Name", "NAME"), ("Members", "MEMBERS"), ("Stacks", "STACKS"), ("Tasks", "TASKS"), ("Memory", "MEMORY")),
+    quiet="Name",
+)
+_WIDTH: Final = 80
+_MARGIN: Final = 15
+_MAY: Final = (
+    "deploy, change, enter and remove what the team owns, and read its logs and secrets; list nodes and images"
+)
+_MAY_NOT: Final = (
+    "see or use other owners' stacks, secrets and volumes; manage nodes, users or teams; delete named volumes; "
+    "tag, push or remove images; raise limits that guard a node, such as pids_limit"
+)
+
+
+def team_row(summary: TeamSummary) -> dict[str, str]:
+    """Returns a row of `TEAMS`."""
+    team = summary.team
+    most_memory = format_memory(team.memory_bytes) if team.HasField("memory_bytes") else UNLIMITED
+    return {
+        "Name": team.name,
+        "Members": ", ".join(summary.members),
+        "Stacks": ", ".join(summary.stacks),
+        "Tasks": f"{summary.tasks} of {team.tasks if team.HasField('tasks') else UNLIMITED}",
+        "Memory": f"{format_memory(summary.memory_bytes)} of {most_memory}",
+    }
+
+
+def team_document(summary: TeamSummary) -> dict[str, Any]:
+    """Returns the fields for ``--format``. A limit that is not set is None."""
+    team = summary.team
+    return {
+        "Name": team.name,
+        "Members": [*summary.members],
+        "Stacks": [*summary.stacks],
+        "ReservedNames": [*team.reserved_names],
+        "ReservedImages": [*team.reserved_images],
+        "Privileges": [*team.privileges],
+        "UnsafePrivileges": [item for item in team.privileges if not is_safe_for_team(item)],
+        "Domains": [*team.domains],
+        "Ports": format_ports(team),
+        "Networks": [*team.networks],
+        "Constraints": [*team.constraints],
+        "Tasks": summary.tasks,
+        "MaxTasks": team.tasks if team.HasField("tasks") else None,
+        "MemoryBytes": summary.memory_bytes,
+        "MaxMemoryBytes": team.memory_bytes if team.HasField("memory_bytes") else None,
+    }
+
+
+def team_text(summary: TeamSummary) -> str:
+    """Says all that a team's members can do."""
+    return "\n".join(
+        textwrap.fill(
+            f"{label + ':':<{_MARGIN}}{text or 'none'}",
+            _WIDTH,
+            subsequent_indent=" " * _MARGIN,
+            break_long_words=False,
+            break_on_hyphens=False,
+        )
+        for label, text in _facts(summary)
+    )
+
+
+def _facts(summary: TeamSummary) -> Iterator[tuple[str, str]]:
+    team, row = summary.team, team_row(summary)
+    yield "Team", team.name
+    yield "Members", row["Members"] or "none, or hidden because you are not an administrator"
+    yield "Stacks", row["Stacks"]
+    yield "Names", team_names(team.name) + _except(team.reserved_names)
+    yield (
+        "Images",
+        f"builds {team.name}_* and {team.name}-*_*{_except(team.reserved_images)}; runs all but other teams'",
+    )
+    yield "Directories", ", ".join(_directories(team))
+    others = (item for item in team.privileges if not item.startswith((BIND, BIND_READ_ONLY, DOCKER_API)))
+    yield "Privileges", ", ".join(item + _mark(item) for item in others)
+    if not all(map(is_safe_for_team, team.privileges)):
+        yield "Warning", "what is marked as unsafe makes the members administrators"
+    roles = (role for role in API_ROLES if allows_privilege(team, DOCKER_API + role))
+    yield "Docker socket", f"acts as the team, with the role {' or '.join(roles)}"
+    yield "Domains", ", ".join(team.domains)
+    ports = format_ports(team) or f"free ones from {defaults.TEAM_FIRST_PORT} up"
+    yield "Ports", f"{ports}, and those that the cluster assigns"
+    yield "Networks", ", ".join(["its own", *(f"{name} (shared)" for name in team.networks)])
+    yield "Tasks", row["Tasks"]
+    yield "Memory", row["Memory"] + ("; every service needs a memory limit" if team.HasField("memory_bytes") else "")
+    yield "Nodes", f"those with {' and '.join(team.constraints)}" if team.constraints else "all, including managers"
+    yield "Members may", _MAY
+    yield "No team may", _MAY_NOT
+
+
+def _except(reserved: Iterable[str]) -> str:
+    listed = ", ".join(reserved)
+    return f", except the administrators' {listed}" if listed else ""
+
+
+def _directories(team: Team) -> Iterator[str]:
+    for path, may_write in directories_of(team):
+        shown = path if may_write else f"{path} (read-only)"
+        yield shown + _mark(bind_privilege(path, read_only=not may_write))
+
+
+def _mark(privilege: str) -> str:
+    return "" if is_safe_for_team(privilege) else " (unsafe)"
