@@ -38,7 +38,9 @@ from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_files import load_stack
 from orch._tasks.handle import Tasks
 from orch_compose.loader import LoadedStack
+from orch_model.access.privileges import PRIVILEGED
 from orch_model.builds.events import BuildEvent
+from orch_model.builds.spec import Build
 from orch_model.limits import stack_size_problems
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
@@ -112,7 +114,8 @@ class Stacks(Objects[Stack]):
                 most 30 s), in seconds. Builds have no time limit, and their time does not count.
             on_build: receives the progress of builds, as in `Images.build_and_deliver`.
             confirm: decides whether new privileges that amount to root on a node are granted. It is called only if
-                there are any. Without it, an administrator's deploy grants them.
+                there are any: before privileged builds run, and before the services change. Without it, an
+                administrator's deploy grants them.
             if_version: raise `OutOfDate` unless the stack is at this version. With 0, it must not exist.
 
         Raises:
@@ -124,7 +127,12 @@ class Stacks(Objects[Stack]):
         loaded = await self._loaded(stack)
         await self._refuse_renaming(loaded)
         request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
-        await Images(self._connection).build_and_deliver(loaded.builds, always=build, on_progress=on_build)
+        images = Images(self._connection)
+        builds = await images.needed_builds(loaded.builds, always=build)
+        refusal = FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")
+        if confirm is not None and (risky := await self._build_grants(builds)) and not confirm(risky):
+            raise refusal
+        await images.build_and_deliver(builds, always=True, on_progress=on_build)
         spec, deadline_s = request.spec, time.monotonic() + timeout_s
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
@@ -134,7 +142,7 @@ class Stacks(Objects[Stack]):
         if confirm is not None and (risky := [grant for grant in response.grants if grant.needs_confirmation]):
             left_s = deadline_s - time.monotonic()
             if not confirm(risky):
-                raise FailedPrecondition(f"cannot deploy stack {spec.name}", "its privileges were not granted")
+                raise refusal
             request.confirm_grants = False
             response = await self._apply(request, time.monotonic() + left_s)
         return deployment_of(spec.name, response, started_at_unix_ms)
@@ -228,7 +236,9 @@ class Stacks(Objects[Stack]):
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
         request.images_to_build.extend(each.image for each in builds)
         with rpc_errors(f"plan the stack {request.spec.name}"):
-            return await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
+            plan = await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
+        plan.grants.extend(await self._build_grants(builds))
+        return plan
 
     async def wait(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields a stack's progress until it has converged or clearly will not. The last value has the `Outcome`.
@@ -346,6 +356,16 @@ class Stacks(Objects[Stack]):
         for warning in loaded.warnings:
             self._connection.on_notice(Notice(str(warning)))
         return loaded
+
+    async def _build_grants(self, builds: Sequence[Build]) -> builtins.list[Grant]:
+        """Returns a grant for each build that may run privileged steps. Those of a team's members never may."""
+        names = [f"the build of {build.image}" for build in builds if "security.insecure" in build.allow]
+        if names and await self._connection.team():
+            return []
+        return [
+            Grant(service=name, privilege=PRIVILEGED, is_new=True, amounts_to_root=True, needs_confirmation=True)
+            for name in names
+        ]
 
     async def _refuse_renaming(self, stack: LoadedStack) -> None:
         """Keeps a command that deployed a stack with orch 0.1.0 from starting a second one, with empty volumes."""

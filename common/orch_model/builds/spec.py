@@ -68,7 +68,7 @@ class Build:
     shm_bytes: int = 0
     #: Resource limits for ``RUN``, such as ``{"nofile": [soft, hard]}``.
     ulimits: Mapping[str, Sequence[int]] = field(default_factory=dict)
-    #: Entitlements. ``security.insecure`` permits ``RUN --security=insecure``, if the node allows it.
+    #: Entitlements. ``security.insecure`` permits ``RUN --security=insecure``, for administrators only.
     allow: Sequence[str] = ()
 
     @property
