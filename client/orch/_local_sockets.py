@@ -13,6 +13,7 @@ from orch._connection.failover import WriteReportingChannel
 from orch._connection.principal import Principal, acting_as
 from orch._connection.targets import DAEMON_SOCKET, MANAGER_SOCKET
 from orch._daemon import Daemon
+from orch_model.access.teams import stated_name
 from orch_rpc.channels import is_listening, unix_channel
 
 
@@ -52,7 +53,8 @@ class LocalSockets:
             on_write: called after each successful write, which makes it unsafe to repeat a sequence of calls.
         """
         channel = WriteReportingChannel(self._manager if via_manager else self._daemon, on_write)
-        return Client(Connection(channel, acting_as(principal), team=principal.team if principal else ""))
+        team = stated_name(principal.team) if principal else ""
+        return Client(Connection(channel, acting_as(principal), team=team))
 
     def daemon(self, principal: Principal | None = None) -> Daemon:
         """Returns the node's daemon. `principal` is as in `client`."""

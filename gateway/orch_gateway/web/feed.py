@@ -214,13 +214,13 @@ class Feeds:
     """The feeds that are in use. The manager decides what each one sees."""
 
     def __init__(self) -> None:
-        self._feeds: dict[tuple[bool, str], tuple[Feed, asyncio.Task[None]]] = {}
-        self._pages: Counter[tuple[bool, str]] = Counter()
+        self._feeds: dict[tuple[UserRole, str], tuple[Feed, asyncio.Task[None]]] = {}
+        self._pages: Counter[tuple[UserRole, str]] = Counter()
 
     @asynccontextmanager
     async def shared(self, principal: Principal, client: Client) -> AsyncIterator[Feed]:
         """Yields the feed for a user. The first page starts it with `client`, and the last one stops it."""
-        key = (principal.role is UserRole.ADMIN, principal.team)
+        key = (principal.role, principal.team)
         if key not in self._feeds:
             feed = Feed(client)
             self._feeds[key] = feed, asyncio.create_task(feed.run())

@@ -12,12 +12,13 @@ from orch_docker.documents import Json
 from orch_gateway.web import actions, events, explain, logs, shell, traffic, usage, volumes
 from orch_gateway.web.calls import Call, CallServer, Route, Viewer
 from orch_gateway.web.feed import Feeds
+from orch_model.access.teams import stated_name
 
 
 async def _state(call: Call) -> AsyncGenerator[Json | str]:
     """Says who the user is, and then follows the cluster."""
     user = call.principal
-    yield {"user": {"name": user.name, "role": user.role, "prefix": user.team}}
+    yield {"user": {"name": user.name, "role": user.role, "team": stated_name(user.team)}}
     async with aclosing(call.feed.updates()) as updates:
         async for update in updates:
             yield update

@@ -176,7 +176,7 @@ def _stack_row(stack: Stack) -> Json:
         }
         for version in (stack.current, *stack.history)
     ]
-    return {"name": stack.annotations.name, "versions": versions, "removing": stack.pending_delete}
+    return {"name": stack.annotations.name, "team": stack.team, "versions": versions, "removing": stack.pending_delete}
 
 
 def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:

@@ -17,6 +17,7 @@ from orch_gateway.docker.registry_auth import header_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.stack_deploys import check_new_service, take_warnings
 from orch_gateway.mirror import MirroredState
+from orch_model.access.teams import stated_name
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -62,7 +63,9 @@ async def create_service(request: ApiRequest) -> web.Response:
     """Creates a service. One without a name gets a random one."""
     spec, warnings = read_service_spec(await request.document())
     if not spec.annotations.name:
-        spec.annotations.name = f"{request.backend.principal.team or 'service'}_{secrets.token_hex(4)}"
+        team, suffix = stated_name(request.backend.principal.team), secrets.token_hex(4)
+        # The names TEAM_* are reserved if the administrators have kept the stack TEAM.
+        spec.annotations.name = f"{team}-{suffix}" if team else f"service_{suffix}"
     check_new_service(request, spec)
     created = await request.backend.client.services.create(spec, registry_auth=_registry_auth(request, spec))
     return web.json_response({"ID": created.value.id, "Warnings": [*warnings, *created.warnings] or None}, status=201)

@@ -38,7 +38,7 @@ function Text({ text, label, onInput }) {
 function Editor({ name, file }) {
   const [prune, setPrune] = useState(false);
   const draft = draftOf(name);
-  const { text, opened, newName = user.value.prefix ?? "" } = draft ?? file;
+  const { text, opened, newName = user.value.team ?? "" } = draft ?? file;
   const edit = (edited) => setDraft(name, name && edited === file.text ? null : { text: edited, opened, newName });
   const setNewName = (typed) => setDraft(name, { text, opened, newName: typed });
   function onDone() {

@@ -46,8 +46,8 @@ function Shortcut({ keys, text }) {
 
 /** The dialog with the user, the settings and the shortcuts. */
 export function Settings({ onClose }) {
-  const { name, role, prefix } = user.value;
-  const title = `Signed in as ${name} (${role}${prefix ? `, stacks ${prefix}*` : ""})`;
+  const { name, role, team } = user.value;
+  const title = `Signed in as ${name} (${role}${team ? `, team ${team}` : ""})`;
   return html`<${Dialog} title=${title} label="Settings" onClose=${onClose}>
     <${Setting} label="Theme" options=${THEMES} setting=${theme} />
     <${Setting} label="Shortcuts" options=${SWITCH} setting=${shortcuts} />

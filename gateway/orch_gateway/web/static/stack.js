@@ -14,9 +14,7 @@ import { UsageChart } from "./usage.js";
 import { html } from "./vendor/preact.js";
 
 const SHOWN_MARKS = 30;
-const STACK_COLUMNS = [
-  "stack", ["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"],
-];
+const STACK_COLUMNS = [["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
 
 const stackProblems = (name) => problems.value.filter((problem) => problem.stack === name);
 
@@ -29,15 +27,17 @@ export const DeployLink = ({ to = "#/deploy", label = "Deploy a stack" }) =>
 
 export function Stacks() {
   const others = servicesOf("");
-  const rows = sorted(stacks).map((stack) => html`<${StackRow} key=${stack.id} stack=${stack} />`);
+  const hasTeams = sorted(stacks).some((stack) => stack.team);
+  const columns = ["stack", ...(hasTeams ? ["team"] : []), ...STACK_COLUMNS];
+  const rows = sorted(stacks).map((stack) => html`<${StackRow} key=${stack.id} stack=${stack} hasTeams=${hasTeams} />`);
   return html`<${Heading} title="Stacks"><${DeployLink} /><//>
     ${rows.length
-      ? html`<${Table} label="List of stacks" columns=${STACK_COLUMNS}>${rows}<//>`
+      ? html`<${Table} label="List of stacks" columns=${columns}>${rows}<//>`
       : html`<${Empty}>No stacks yet. Deploy one with <code>orch deploy stack.yml</code>.<//>`}
     ${others.length > 0 && html`<h2>Outside stacks</h2><${ServiceTable} services=${others} />`}`;
 }
 
-function StackRow({ stack }) {
+function StackRow({ stack, hasTeams }) {
   const [current] = stack.versions;
   const all = servicesOf(stack.name);
   const sum = (key) => all.reduce((total, service) => total + (service.completed === null ? service[key] : 0), 0);
@@ -47,6 +47,7 @@ function StackRow({ stack }) {
   const note = found.map((problem) => `${problem.name} ${problem.summary}`).join("; ");
   return html`<tr class=${level}>
     <th scope="row"><${Dot} look=${level} /><a href=${link("stacks", stack.name)}>${stack.name}</a></th>
+    ${hasTeams && html`<td>${stack.team}</td>`}
     <td class="num">${current.number}</td>
     <td><${Age} at=${current.at} /> ago</td>
     <td>${current.author}</td>
@@ -78,6 +79,7 @@ export function Stack({ name, tab = "" }) {
       ${tab !== "file" && html`<${DeployLink} to=${linkTo("file")} label="Edit and deploy" />`}
     <//>
     <p class="lead">
+      ${stack.team && `Owned by team ${stack.team}. `}
       Version ${current.number}, deployed${author} <${Age} at=${current.at} /> ago:${" "}
       ${stack.removing ? "being removed" : outcomeOf(current)}. ${current.message && html`<q>${current.message}</q>`}
     </p>

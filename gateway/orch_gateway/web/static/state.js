@@ -6,7 +6,7 @@ import { batch, computed, effect, signal } from "./vendor/preact.js";
 
 export const RECENT_EVENTS = 500;
 
-/** `{name, role, prefix}` of the signed-in user. */
+/** `{name, role, team}` of the signed-in user. */
 export const user = signal(null);
 /** `{name, managers, tolerates, leader}`, or null until the first state has arrived. */
 export const cluster = signal(null);
@@ -131,7 +131,7 @@ export function serviceLevel(service) {
   return isChanging || isUpdating(service) || service.removing || service.waitsFor ? "change" : "fine";
 }
 
-/** Whether the user has a role, or a higher one. Limited users see only what they may change. */
+/** Whether the user has a role, or a higher one. Deployers see only what they may change. */
 export function hasRole(role) {
   const roles = ["read", "deploy", "admin"];
   return roles.indexOf(user.value?.role) >= roles.indexOf(role);
