@@ -22,18 +22,15 @@ Generated from `common/orch_rpc/access.py` by `python tools/access_page.py`; do 
 certificates. *anonymous* is a client without a certificate on the join port. Methods that are not listed are denied.
 Every write and every denial is audited.
 
-*limited* is the role `deploy` with a stack prefix. Its requests must also stay within its own stacks, and it reads only
-those ([trust](trust.md)). A method marked "by content" has one row for each kind of request, and other kinds are
-denied. Every message of such a stream is checked; *input* is the data that follows the first message.
-
-*limited* routes only [granted domains](routes.md#who-may-use-a-host). A grant is an update of the cluster.
+The requests of *deploy* must also stay within its [team](guides/teams.md), and it reads only that team's objects.
+A method marked "by content" has one row for each kind of request, and other kinds are denied. Every message of such a
+stream is checked; *input* is the data that follows the first message.
 """
 _COLUMNS: Final = (
     ("local", Callers.LOCAL),
     ("manager", Callers.MANAGER),
     ("worker", Callers.WORKER),
     ("read", Callers.READ),
-    ("limited", Callers.LIMITED),
     ("deploy", Callers.DEPLOY),
     ("admin", Callers.ADMIN),
     ("anonymous", Callers.ANONYMOUS),

@@ -33,14 +33,13 @@ class BuildEnvironment:
     #: The image store's directory.
     images: Path
     runtime_socket: Path
-    #: Whether the node's policy allows unconfined steps.
+    #: Whether this build may have unconfined steps.
     allows_privileged: bool = False
     #: The socket of `BuildCallbacks`.
     callback_socket: Path | None = None
     allows_host_network: bool = False
     network: BuildNetwork | None = None
-    #: The caller's scope. A team gets separate caches and cannot use the privileges that the node
-    #: allows.
+    #: The caller's scope. A team gets separate caches and no privileges.
     scope: ImageScope = UNLIMITED
     #: The client's user ID on the local socket. Empty for a relayed build, which the manager audits.
     local_uid: str = ""
@@ -95,7 +94,7 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
 
 
 def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
-    """Adds the scope to the client-supplied owner, so that a limited user cannot access other users' contexts."""
+    """Adds the scope to the client-supplied owner, so that a team cannot access other owners' contexts."""
     return replace(listing, owner=f"\0{scope.team}\0{listing.owner}") if scope.team and listing.owner else listing
 
 

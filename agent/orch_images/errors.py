@@ -4,7 +4,7 @@
     ├── InvalidReference    an image name does not follow the grammar
     ├── ImageNotFound       this node has no image with that name or ID
     ├── ImageInUse          the image cannot be removed now
-    ├── NotPermitted        the caller's scope or the node's policy forbids the operation
+    ├── NotPermitted        the caller's scope or `orchd --deny` forbids the operation
     ├── DiskFull            there is not enough disk space
     ├── ArchiveRefused      an archive is malformed, unsafe or in an unknown format
     │   ├── DigestMismatch  its content does not match its digest

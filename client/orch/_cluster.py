@@ -183,7 +183,7 @@ class ClusterHandle:
     ) -> ca.IssueUserCertificateResponse:
         """Signs the certificate for a `Context`, and adds the user if the name is new.
 
-        The user's earlier certificates stay valid, unless the role or the prefix differs.
+        The user's earlier certificates stay valid, unless the role or the team differs.
 
         Args:
             csr_pem: a signing request (RFC 2986) for the user's key. Only its public key is used.

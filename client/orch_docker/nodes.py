@@ -78,7 +78,7 @@ def description_document(description: NodeDescription) -> Json:
 
 
 def read_node_spec(document: Document, stored: NodeSpec) -> NodeSpec:
-    """Returns the stored spec with Docker's fields replaced. The node's policy is kept, and so is an omitted name.
+    """Returns the stored spec with Docker's fields replaced. An omitted name is kept.
 
     Raises:
         InvalidDocumentError: A field is not valid.

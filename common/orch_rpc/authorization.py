@@ -104,9 +104,9 @@ async def _run_at_once(function: Callable[[], None]) -> None:
 
 
 def _no_scope(caller: Caller, method: str, _request: Any) -> None:
-    """Denies limited users on a server that cannot check their scope."""
+    """Denies the members of teams on a server that cannot check their scope."""
     raise PermissionDenied(
-        f"cannot call {method}", f"{caller} is limited to specific stacks", "ask an admin", denial=Denial.SCOPE
+        f"cannot call {method}", f"{caller} is limited to a team", "ask an admin", denial=Denial.SCOPE
     )
 
 

@@ -48,7 +48,7 @@ class Subject:
     name: str
     role: CertificateRole
     cluster_id: str
-    #: Limits a user to the stacks with this prefix. Empty means no limit.
+    #: The team of a deployer.
     team: str = ""
 
 

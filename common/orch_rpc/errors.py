@@ -43,7 +43,7 @@ class Denial(StrEnum):
     ROLE = "the caller's role does not allow it"
     SCOPE = "it is outside the caller's stacks"
     PRIVILEGES = "it has privileges that the caller may not use"
-    POLICY = "the node policy does not allow it"
+    POLICY = "the node does not allow it"
     QUOTA = "it exceeds a quota"
     LIMIT = "the caller exceeds a limit on peers"
     HOST_NAME = "the host name is not this node's"

@@ -194,7 +194,7 @@ class IssueUserCertificateRequest(_message.Message):
     user: _builtins.str
     role: Global___UserRole.ValueType
     team: _builtins.str
-    """Limits the user to the stacks with this prefix."""
+    """The team of a deployer."""
     lifetime_ms: _builtins.int
     def __init__(
         self,

@@ -804,7 +804,7 @@ class VolumePruneCall(_message.Message):
     all: _builtins.bool
     """Also remove named volumes."""
     team: _builtins.str
-    """Set by the manager for a limited user: other users' volumes are kept."""
+    """Set by the manager for a deployer: other owners' volumes are kept."""
     @_builtins.property
     def filter(self) -> Global___PruneFilter: ...
     @_builtins.property
@@ -923,7 +923,7 @@ class VolumeRemoveCall(_message.Message):
     names_copy: _builtins.bool
     """The user has named this node's copy, so it is deleted even if it is diverged or left behind."""
     team: _builtins.str
-    """Set by the manager for a limited user: the volume must be an anonymous one of theirs."""
+    """Set by the manager for a deployer: the volume must be an anonymous one of theirs."""
     def __init__(
         self,
         *,
@@ -2869,7 +2869,7 @@ class RelayCall(_message.Message):
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
     team: _builtins.str
-    """Set by the manager for the image calls of a limited user (orch_model/access/image_scope.py)."""
+    """Set by the manager for the image calls of a deployer (orch_model/access/image_scope.py)."""
     @_builtins.property
     def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property

@@ -608,7 +608,7 @@ class ContainerSpec(_message.Message):
     docker_api: _builtins.str
     """The role of a mounted Docker socket: "read", "deploy" or "admin". Empty: read."""
     docker_api_prefix: _builtins.str
-    """Limits that socket to the stacks with this prefix."""
+    """Makes that socket act as this team. The socket of a team's own task always does."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1449,7 +1449,7 @@ Global___StackSpec: _TypeAlias = StackSpec  # noqa: Y015
 
 @_typing.final
 class PolicyRules(_message.Message):
-    """Privileges that tasks may or may not have, such as "bind:/srv" (`orch_model.access.node_policy`)."""
+    """Only in the state of 0.1.0: privileges that tasks may or may not have, such as "bind:/srv"."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

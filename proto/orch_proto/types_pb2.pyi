@@ -204,7 +204,7 @@ class _FailureReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     """the writable layer outgrew storage_opt.size"""
     FAILURE_REASON_HOOK: _FailureReason.ValueType  # 130
     FAILURE_REASON_POLICY: _FailureReason.ValueType  # 131
-    """the node's policy does not allow the task"""
+    """the node refuses one of the task's privileges"""
 
 class FailureReason(_FailureReason, metaclass=_FailureReasonEnumTypeWrapper):
     """Why a task ended, for restart accounting and metrics."""
@@ -228,7 +228,7 @@ FAILURE_REASON_DISK_LIMIT: FailureReason.ValueType  # 20
 """the writable layer outgrew storage_opt.size"""
 FAILURE_REASON_HOOK: FailureReason.ValueType  # 130
 FAILURE_REASON_POLICY: FailureReason.ValueType  # 131
-"""the node's policy does not allow the task"""
+"""the node refuses one of the task's privileges"""
 Global___FailureReason: _TypeAlias = FailureReason  # noqa: Y015
 
 class _HealthState:

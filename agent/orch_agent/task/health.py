@@ -70,7 +70,7 @@ def plan_health(
         return from_image if from_image is not None else default_ms / 1000
 
     def interval(field: str, from_image: float | None, default_ms: int) -> float:
-        # As in Docker, 0 is the default. Anyone can write an image, so it has the minimum of a limited user.
+        # As in Docker, 0 is the default. Anyone can write an image, so it has the minimum of a team.
         inherited_s = max(from_image or default_ms / 1000, defaults.TEAM_PROBE_MS / 1000)
         return float(getattr(config, field)) / 1000 or inherited_s
 

@@ -24,7 +24,7 @@ from orch_kernel.user_namespace import in_user_namespace
 from orch_support.state_files import sync_directory
 
 #: The mount(2) flags, with the options that set and clear them. "bind", "move" and "remount" are deliberately omitted.
-#: They make the kernel ignore the file system type, which would bypass the node's policy.
+#: They make the kernel ignore the file system type, which would bypass the check of privileges.
 _FLAGS: Final = (
     (mounts.MS_RDONLY, "ro", "rw"),
     (mounts.MS_NOSUID, "nosuid", "suid"),

@@ -80,7 +80,7 @@ class RunSettings:
         if mode == "host" and not self.may_use_host_network:
             raise NotPermitted(
                 "the host's network needs an administrator and a node that does not deny host-network; "
-                "use the default network, or have an admin run: orch node update NODE --allow host-network"
+                "use the default network"
             )
         return self.own_network if mode == "default" else None
 

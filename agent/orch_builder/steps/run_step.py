@@ -188,8 +188,8 @@ class _Mounter:
                 source = _bind_source(*bind, self.directory, read_only=spec.read_only)
                 return StepMount(spec.target, source, spec.read_only)
             case "cache":
-                if prefix := self.job.store.scope.team:
-                    spec = replace(spec, id=f"{prefix}\0{spec.id}")
+                if team := self.job.store.scope.team:
+                    spec = replace(spec, id=f"{team}\0{spec.id}")
                 directory = self.exit_stack.enter_context(
                     self.job.caches.use(spec, lambda target: self._fill(spec, target), self.job.stop)
                 )

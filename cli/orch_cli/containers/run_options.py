@@ -89,8 +89,8 @@ _OPTIONS: Final = (
     _RunOption("--read-only", ".ReadonlyRootfs", "", "make the root file system read-only"),
     _RunOption("--cap-add", ".CapAdd", "CAPABILITY...", "add a capability"),
     _RunOption("--cap-drop", ".CapDrop", "CAPABILITY...", "drop a capability"),
-    _RunOption("--pid", ".PidMode", "host", "see the node's processes, if the node policy allows it"),
-    _RunOption("--privileged", ".Privileged", "", "grant all privileges, if the node policy allows it"),
+    _RunOption("--pid", ".PidMode", "host", "see the node's processes"),
+    _RunOption("--privileged", ".Privileged", "", "grant all privileges"),
 )
 
 

@@ -16,7 +16,7 @@ class Principal:
     name: str
     #: What the user may do.
     role: UserRole
-    #: Limits the user to the stacks with this prefix, unless it is empty.
+    #: The user's team, as the certificate or the socket states it. One of 0.1.0 may state ``shop-`` for ``shop``.
     team: str = ""
     #: Where the user connected from, for the audit log.
     address: str = field(default="", compare=False)

@@ -283,14 +283,14 @@ class Images:
 
         Args:
             build: what to build, such as ``Build("./web", image="web:1")``.
-            node: the node. The default is the manager's.
+            node: the node. The default is the manager's, or else the first that meets the team's constraints.
             on_event: receives the progress and the output of the steps. An error does not include that output.
 
         Raises:
             InvalidArgument: a local input, such as the context or the Dockerfile, is unusable.
             FailedPrecondition: the Dockerfile is invalid, or a step failed.
             NotFound: a base image does not exist.
-            PermissionDenied: the node's policy forbids a step.
+            PermissionDenied: the user may not assign the name, or a step needs a privilege that is denied.
             Unavailable: the connection to the builder was lost.
         """
         socket = "" if node else self._connection.local_socket

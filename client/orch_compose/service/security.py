@@ -48,7 +48,7 @@ def read_sysctls(service: MappingView) -> dict[str, str]:
 
 
 def read_docker_api(service: MappingView, container: ContainerSpec) -> None:
-    """Adds ``x-orch.docker_api`` and its prefix to a container that already has its mounts."""
+    """Adds ``x-orch.docker_api`` and its team to a container that already has its mounts."""
     extension = service.view("x-orch")
     container.docker_api = extension.choice("docker_api", API_ROLES) or ""
     container.docker_api_prefix = extension.text("docker_api_prefix") or ""

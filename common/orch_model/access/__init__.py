@@ -1,1 +1,1 @@
-"""Rules for who may do what: roles, stack prefixes, privileges and node policy."""
+"""Rules for who may do what: roles, teams and privileges."""

@@ -1,4 +1,4 @@
-"""The ulimits that a user with a stack prefix may set for tasks and build steps."""
+"""The ulimits that a team may set for tasks and build steps."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ def split_vlan(link: str) -> tuple[str, int]:
 
 
 def _has(need: str, features: Collection[str]) -> bool:
-    if need in features or need == CLOUD_METADATA:  # The node's policy decides the latter.
+    if need in features or need == CLOUD_METADATA:  # The latter is a privilege.
         return True
     base, vlan = split_vlan(need.removeprefix(LINK))
     return need.startswith(LINK) and vlan > 0 and VLAN in features and f"{LINK}{base}" in features

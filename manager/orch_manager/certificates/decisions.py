@@ -125,7 +125,7 @@ def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted
         earliest_ms.append(min(_renewal_ms(status), record.suggested_unix_ms or status.not_after_unix_ms))
     elif len(recent) >= defaults.ACME_NEW_ORDERS:
         earliest_ms.append(recent[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
-        limit = f"the stacks with this prefix have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
+        limit = f"this stack and those named like it have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
     may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + defaults.ACME_ORDER_TIMEOUT_MS
     status.error, status.failures = record.error or ("" if may_be_running else limit), record.failures
     status.next_attempt_unix_ms = max(earliest_ms)

@@ -80,7 +80,7 @@ class Lister:
         """Returns the objects of all pages, and tells a client with a copy which ones to drop."""
         store, revision = self._store, _REVISION.fullmatch(request.changed_since)
         since = int(revision[1]) if revision else -1
-        # A limited user must not learn the IDs of others' objects, and sees a network once it is shared.
+        # A deployer must not learn the IDs of others' objects, and sees a network once it is shared.
         if not current_call().caller.team and (changes := store.changes_since(since)) is not None:
             written = {change.object_id for change in changes if change.kind is kind}
             items = [item for key in written if (item := store.get(kind, key)) is not None and matches(item)]

@@ -25,7 +25,7 @@ def apply_devices(config: dict[str, Any], task: Task, catalogue: Catalogue) -> d
     requests = task.spec.container.device_requests
     if not requests or (awaits_start(task) and not task.assigned_devices):
         return {}
-    # The policy has allowed the requests, so a task gets nothing that they do not cover.
+    # Only the requests were checked, so a task gets nothing that they do not cover.
     devices, reason = claim(requests, [each for each in catalogue.devices if each in task.assigned_devices])
     if reason or len(devices) != len(task.assigned_devices):
         wanted = ", ".join(each.name for each in task.assigned_devices) or "its devices"

@@ -55,7 +55,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     repeatable("--add-host", metavar="NAME:ADDRESS", help="add an entry to /etc/hosts for RUN")
     add("--shm-size", default="", metavar="SIZE", help="size of /dev/shm for RUN, such as 64m")
     repeatable("--ulimit", metavar="NAME=SOFT[:HARD]", help="set a resource limit for RUN")
-    repeatable("--allow", metavar="security.insecure", help="permit RUN --security=insecure, if the node allows it")
+    repeatable("--allow", metavar="security.insecure", help="permit RUN --security=insecure (administrators only)")
     add("--progress", default="", metavar="HOW", choices=_STYLES, help=f"progress style: {', '.join(_STYLES)}")
     add("--iidfile", default="", metavar="FILE", help="write the image ID to this file")
     add("-q", "--quiet", action="store_true", help="print only the image ID")

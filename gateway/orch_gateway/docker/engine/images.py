@@ -120,7 +120,7 @@ async def remove_image(request: ApiRequest) -> web.Response:
 
 
 async def prune_images(request: ApiRequest) -> web.Response:
-    """Removes the images that no task or service needs. A user with a stack prefix owns none of those."""
+    """Removes the images that no task or service needs. A team owns none of those."""
     filters = request.filters("dangling", "label", "label!", "until")
     if request.backend.principal.team:  # a denial would fail `docker system prune`
         return web.json_response({"ImagesDeleted": None, "SpaceReclaimed": 0})

@@ -45,8 +45,8 @@ async def local_containers(backend: Backend) -> list[Task]:
 def own_name(backend: Backend, name: str) -> str:
     """Returns the name under which a container is stored.
 
-    While Compose replaces a container, it calls the new one ``ID_NAME``. No stack prefix covers that, so a user who is
-    limited to one gets ``NAME_ID``.
+    While Compose replaces a container, it calls the new one ``ID_NAME``. That is not one of a team's names, so
+    its members get ``NAME_ID``.
     """
     name, team = name.removeprefix("/"), stated_name(backend.principal.team)
     match = _TEMPORARY_NAME.fullmatch(name)
