@@ -53,19 +53,22 @@ async def _list(kinds: list[str], words: list[str]) -> set[str]:
 async def _names(cluster: orch.Client, kind: str) -> Iterable[str]:
     match kind:
         case "container":
-            return [task.service_name for task in await cluster.tasks.list(brief=True) if is_standalone(task)]
+            names = [task.service_name for task in await cluster.tasks.list(brief=True) if is_standalone(task)]
         case "task":
-            return map(slot_name, await cluster.tasks.list(brief=True, desired_state="running"))
+            names = [slot_name(task) for task in await cluster.tasks.list(brief=True, desired_state="running")]
         case "stack":
-            return [stack.annotations.name for stack in await cluster.stacks.list(brief=True)]
+            names = [stack.annotations.name for stack in await cluster.stacks.list(brief=True)]
         case "team":
-            return [summary.team.name for summary in await cluster.teams.list()]
+            names = [summary.team.name for summary in await cluster.teams.list()]
         case "node":
-            return [node.spec.annotations.name or node.description.hostname for node in await cluster.nodes.list()]
-        case "user" | "volume":
-            return [each.name for each in await (cluster.cluster.users() if kind == "user" else cluster.volumes.list())]
+            names = [node.spec.annotations.name or node.description.hostname for node in await cluster.nodes.list()]
+        case "user":
+            names = [user.name for user in await cluster.cluster.users()]
+        case "volume":
+            names = [volume.name for volume in await cluster.volumes.list()]
         case _:
-            return [each.spec.annotations.name for each in await getattr(cluster, f"{kind}s").list(brief=True)]
+            names = [each.spec.annotations.name for each in await getattr(cluster, f"{kind}s").list(brief=True)]
+    return names
 
 
 NAMES: Final = CommandHandler(_configure, _run, options_first=True)
