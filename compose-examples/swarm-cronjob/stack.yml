@@ -7,7 +7,7 @@ services:
     volumes:
       - /var/run/docker.sock:/var/run/docker.sock
     x-orch:
-      docker_api: deploy  # it starts a job by updating the service
+      docker_api: admin  # it starts a job by updating the service
     deploy:
       placement:
         constraints: [node.role == manager]
