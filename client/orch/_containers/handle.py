@@ -11,7 +11,7 @@ from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
 from orch._containers.like import spec_like
-from orch._containers.networks import resolve_network, set_attachment
+from orch._containers.networks import owner_of_new, resolve_network, set_attachment
 from orch._images.handle import Images
 from orch._networks import Networks
 from orch._objects import require_lists
@@ -63,7 +63,7 @@ def container_spec(
 class Containers:
     """Standalone containers, which belong to no service. `Tasks` reads their logs and runs commands in them.
 
-    A member of a team gets default names and a default network of that team.
+    A member of a team gets default names of that team, and a team's containers have their own default network.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -141,8 +141,9 @@ class Containers:
         """
         request = CreateRequest(spec=Spec(service=spec))
         publish_exposed_ports(request.spec.service)
+        owner = await owner_of_new(self._connection, spec)
         for attachment in request.spec.service.task.networks:
-            attachment.target = await resolve_network(self._connection, attachment.target)
+            attachment.target = await resolve_network(self._connection, attachment.target, owner)
         try:
             with rpc_errors("create the container"):
                 created = await self._connection.control.Create(request)
@@ -235,17 +236,19 @@ class Containers:
             FailedPrecondition: its networks cannot be changed, or the node could not apply the change.
         """
         attachment = NetworkAttachmentConfig(target=network) if isinstance(network, str) else copy.copy(network)
-        attachment.target = await resolve_network(self._connection, attachment.target)
         return await self._set_attachment(target, attachment.target, attachment)
 
     async def disconnect(self, target: str, network: str) -> Service:
         """Undoes `connect`, in the same way. Raises `FailedPrecondition` if the target is not connected."""
-        return await self._set_attachment(target, await resolve_network(self._connection, network), None)
+        return await self._set_attachment(target, network, None)
 
     async def _set_attachment(self, target: str, reference: str, attachment: NetworkAttachmentConfig | None) -> Service:
         service = await Services(self._connection).get(await self.find_id(target) or target)
         if service.spec.task.container.namespaces.network == NONE and reference in (NONE, LOCAL_NETWORKS[NONE].id):
             return service  # Tools that recreate a container disconnect and connect each network that it shows.
+        reference = await resolve_network(self._connection, reference, service.team)
         network = await Networks(self._connection).get(reference)
+        if attachment is not None:
+            attachment.target = network.id
         await set_attachment(self._connection, service, network, attachment)
         return service

@@ -26,7 +26,13 @@ from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.privileges import check_not_denied, socket_warnings
 from orch_manager.admission.reservations import ReservationCheck
 from orch_manager.admission.routes import RequestContext, admit_routes
-from orch_manager.admission.standalone import check_ports_on_node, check_standalone, is_starting, model_of
+from orch_manager.admission.standalone import (
+    check_chosen_node,
+    check_ports_on_node,
+    check_standalone,
+    is_starting,
+    model_of,
+)
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
 from orch_manager.state.containers import is_stopped_container
@@ -152,6 +158,8 @@ def admit_services(
         previous = write.current.spec if write.current else None
         if write.current:
             _check_change(write.current, write.spec, what)
+        else:
+            check_chosen_node(reader, write.spec, request.team, what)
         check_standalone(reader, write.spec, model, what)
         ports.check(write.spec, write.current, what)
         if write.current and is_starting(write.spec, write.current):

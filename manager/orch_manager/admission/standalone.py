@@ -7,10 +7,13 @@ from orch_manager.authorization.ownership import is_visible
 from orch_manager.control_loops.scheduler.nodes import host_ports
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
+from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.network.published_ports import PortIndex
+from orch_model.services.constraints import first_violated
+from orch_model.services.runs import pinned_node_ids
 from orch_model.templates.placeholders import slot_name
-from orch_proto.objects_pb2 import Network, Service, Task
+from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
@@ -56,6 +59,18 @@ def check_standalone(reader: StoreReader, spec: ServiceSpec, model: Service | No
                 "use a network created with --attachable, or with attachable: true in its stack file; "
                 "or run the container like one of the network's services: orch run --like SERVICE",
             )
+
+
+def check_chosen_node(reader: StoreReader, spec: ServiceSpec, team: str, what: str) -> None:
+    """Refuses a new container that is bound to a node which its team may not use. Docker's clients bind every one."""
+    constraints = tuple(spec.task.placement.team_constraints)
+    if not constraints:
+        return
+    for node_id in pinned_node_ids(Task(spec=spec.task)):
+        node = reader.get(Node, node_id)
+        if node is not None and (broken := first_violated(constraints, node)):
+            why = f"team {team} runs only on nodes with {broken}, and {name_of(node)} is not one of them"
+            raise FailedPrecondition(what, why, "use orch run without --node, which chooses a node")
 
 
 def is_starting(spec: ServiceSpec, current: Service | None) -> bool:

@@ -268,12 +268,15 @@ class StreamApi:
         broken = first_violated(constraints, self._store.get(Node, node_id) or Node())
         if not broken:
             return node_id
-        if not is_chosen:
-            for node in sorted(self._store.all(Node), key=name_of):  # always the same one, which has the cache
-                if not task_states.unschedulable_reason(node) and not first_violated(constraints, node):
-                    return node.id
-        why = f"team {team} runs only on nodes with {broken}"
-        raise FailedPrecondition(f"cannot build on {self._hostname(node_id)}", why, "build on such a node")
+        if is_chosen:
+            why = f"team {team} runs only on nodes with {broken}"
+            advice = "use orch build without --node, which chooses a node"
+            raise FailedPrecondition(f"cannot build on {self._hostname(node_id)}", why, advice)
+        for node in sorted(self._store.all(Node), key=name_of):  # always the same one, which has the cache
+            if not task_states.unschedulable_reason(node) and not first_violated(constraints, node):
+                return node.id
+        why = f"no active node meets the constraints of team {team}: {', '.join(constraints)}"
+        raise FailedPrecondition("cannot build the image", why, "ask an admin to label or activate a node")
 
     async def _pipe(self, context: _Context, node_id: str, call: RelayCall) -> AsyncIterator[RelayOutput]:
         async with self._broker.open(node_id, call) as relay:

@@ -111,7 +111,7 @@ def test_every_role_signs_in_once_and_out_for_good(tmp_path: Path) -> None:
             assert (await browser.post("/sign-in", {"code": code}))[0] == 401
             assert (await browser.open(code))[1] == SIGNED_OUT, "a code is not a token"
             pages[name], user = await browser.open(tokens[name])
-            assert user == {"name": name, "role": role, "prefix": team}
+            assert user == {"name": name, "role": role, "team": team}
             await is_kept_to_its_role(pages[name], UserRole(role))
             async with connect(context) as client:
                 assert not (await client.cluster.get()).page_sessions
