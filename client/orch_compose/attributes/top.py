@@ -58,7 +58,9 @@ NETWORK: Final[Table] = {
 VOLUME: Final[Table] = {
     "name": supported(),
     "external": supported(
-        SCALAR | Shape.TABLE, "the stack's name is not added to its name", {"name": supported(note="legacy form of `name`")}
+        SCALAR | Shape.TABLE,
+        "the stack's name is not added to its name",
+        {"name": supported(note="legacy form of `name`")},
     ),
     "driver": supported(note="local; others cause a warning and leave tasks pending, as in Swarm without the plugin"),
     "driver_opts": supported(
