@@ -41,7 +41,7 @@ def everywhere(name: str) -> ServiceSpec:
 def shop(nodes: int, secret: bytes = b"1") -> StackSpec:
     """Returns a stack with everything that once made the loops read all tasks or all nodes."""
     agent, nowhere, waiting = everywhere("agent"), service("nowhere", 1), service("waiting", 1)
-    agent.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+    agent.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_data", target="/data")
     nowhere.task.placement.constraints.append("node.labels.gpu == yes")
     waiting.depends_on.add(service="shop_nowhere", required=True)
     small = service("small", 2)

@@ -65,7 +65,7 @@ def test_the_output_of_a_probe_is_bounded() -> None:
 
 
 def test_probes_cannot_run_without_a_pause() -> None:
-    """Neither an image nor an interval of 0, which means the default, evades the minimum for limited users."""
+    """Neither an image nor an interval of 0, which means the default, evades the minimum for teams."""
     least_s, image = defaults.TEAM_PROBE_MS / 1000, HealthCheck(("CMD", "true"), 1e-9, start_interval_s=1e-9)
     for config in (types.HealthConfig(), types.HealthConfig(interval_ms=0, start_interval_ms=0)):
         plan = plan_health(config, image, None)

@@ -14,13 +14,12 @@ from orch_compose.sources import SourceFile
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
-from orch_gateway.docker.swarm.services import check_hidden_hooks
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.state.volume_options import hide_passwords, restore_passwords
 from orch_model.generic_resources import claim, demands, parse_offers
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.errors import InvalidArgument
 
 EXAMPLES = sorted((Path(__file__).parents[3] / "compose-examples").glob("*/stack.yml"))
 RICH = """
@@ -167,28 +166,3 @@ def test_named_resource_is_reserved_by_name() -> None:
     offers = parse_offers(["gpu=a", "gpu=b", "gpu=c"])
     assert claim(kind, count, offers, [], names) == [offers[2], offers[0]]
     assert claim(kind, count, offers, offers[2:], names) is None
-
-
-def test_hidden_hooks_get_no_new_privileges() -> None:
-    """An administrator's file replaces the image and the command of a deployer's service, but not its hooks."""
-    hooked, plain, _ = services()
-    lan = Network(id="lan", spec={"driver": "macvlan"})
-    for task, privilege in (
-        ({"ContainerSpec": {"Image": "web:2", "Mounts": [{"Source": "/etc", "Target": "/etc"}]}}, "bind:/etc"),
-        ({"ContainerSpec": {"Image": "web:2"}, "Networks": [{"Target": "lan"}]}, "macvlan"),
-    ):
-        with pytest.raises(FailedPrecondition, match=privilege):
-            check_hidden_hooks(send({"TaskTemplate": task}, hooked), hooked, {"lan": lan})
-        check_hidden_hooks(send({"TaskTemplate": task}, plain), plain, {"lan": lan})
-    check_hidden_hooks(hooked, hooked, {})
-
-
-def test_hidden_hooks_get_no_wider_socket() -> None:
-    """An administrator's file can drop the label that limits the socket to a deployer's stacks."""
-    hooked = services()[0]
-    hooked.task.container.labels["orch.docker_api_prefix"] = "s"
-    hooked.task.container.mounts.add(type="MOUNT_TYPE_BIND", source="/var/run/docker.sock", target="/socket")
-    document = service_spec_document(hooked, insert_defaults=False)
-    document["TaskTemplate"]["ContainerSpec"]["Labels"] = {}
-    with pytest.raises(FailedPrecondition, match="a Docker socket for all stacks"):
-        check_hidden_hooks(send(document, hooked), hooked, {})

@@ -107,6 +107,7 @@ def test_concurrent_requests_form_one_version(tmp_path: Path) -> None:
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
+            await agent.control.SetTeam(control.SetTeamRequest(team={"name": "shop"}))
             client = DeployerClient(agent.control)
             await client.create(labelled("network", "shop_net"))
             await asyncio.gather(*(client.create(web(0, f"shop_{number}")) for number in range(10)))
@@ -141,6 +142,7 @@ def test_the_author_is_the_caller_in_every_kind_of_request(tmp_path: Path) -> No
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
+            await agent.control.SetTeam(control.SetTeamRequest(team={"name": "shop"}))
             login = ((LOGIN_KEY, b"ann"),)
             for number, (metadata, author) in enumerate([(login, "local:ann"), (OWNER + login, "dave")]):
                 request = control.ApplyStackRequest(author="forged", resolve_image="never")

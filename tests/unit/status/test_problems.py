@@ -90,7 +90,7 @@ def test_a_drained_node_may_be_down() -> None:
         (types.FAILURE_REASON_OOM, types.TASK_STATE_FAILED, "memory", "64 MiB", "--limit-memory 128M web"),
         (types.FAILURE_REASON_UNHEALTHY, types.TASK_STATE_FAILED, "health", "the error", "orch logs"),
         (types.FAILURE_REASON_IMAGE, types.TASK_STATE_REJECTED, "image", "the error", "orch pull web:1"),
-        (types.FAILURE_REASON_POLICY, types.TASK_STATE_REJECTED, "rejected", "the error", "orch cluster policy"),
+        (types.FAILURE_REASON_POLICY, types.TASK_STATE_REJECTED, "rejected", "the error", "orch explain web"),
     ],
 )
 def test_each_kind_of_failure_has_its_cause_and_command(

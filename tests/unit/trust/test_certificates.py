@@ -23,7 +23,7 @@ from unit.trust.servers import DAY_MS, TestCluster, now_unix_ms, store_with
 
 
 def test_a_certificate_identifies_its_holder() -> None:
-    """A certificate preserves the name, role, cluster and stack prefix of its subject."""
+    """A certificate preserves the name, role, cluster and team of its subject."""
     cluster = TestCluster()
     identity = cluster.user("alice@example", CertificateRole.USER_DEPLOY, team="shop-")
     assert identity.facts.subject == Subject("alice@example", CertificateRole.USER_DEPLOY, "cluster1", "shop-")

@@ -129,7 +129,7 @@ def test_a_context_can_be_exported_and_imported(tmp_path: Path, config_directory
     """An exported context can be imported under any name. Keys stay private, and nothing is overwritten."""
 
     async def scenario() -> None:
-        identity = TestCluster().user("anna", CertificateRole.USER_DEPLOY, team="shop-")
+        identity = TestCluster().user("anna", CertificateRole.USER_DEPLOY, team="shop")
         for part, content in (
             ("cert", identity.certificate_pem),
             ("key", identity.key_pem),
@@ -149,7 +149,7 @@ def test_a_context_can_be_exported_and_imported(tmp_path: Path, config_directory
         assert "already" in (await orch("context", "import", "two", str(file))).err
         (shown,) = json.loads((await orch("context", "inspect", "two")).out)
         assert shown["Endpoints"] == ["10.0.0.5:2377", "m2:9"]
-        assert (shown["User"], shown["Role"], shown["StackPrefix"]) == ("anna", "deploy", "shop-")
+        assert (shown["User"], shown["Role"], shown["Team"]) == ("anna", "deploy", "shop")
         assert "PRIVATE" not in json.dumps(shown)
         await orch("context", "use", "two")
         assert "it is in use" in (await orch("context", "rm", "two")).err
