@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from fuzz.request_world import Context, World
+from fuzz.stall_meter import MeteredLoop
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.state import task_states
 from orch_manager.state.owners import all_teams
@@ -31,7 +32,6 @@ from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
 from orch_rpc.access import Callers
 from orch_rpc.callers import UserRole, act_as
 from simulation.team_requests import KINDS, TEAMS, Requests, generous_team
-from simulation.virtual_time import run
 
 STEPS = 300
 ADMIN = ("anna", UserRole.ADMIN, "")
@@ -221,4 +221,5 @@ def changed_owners(events: list[Any]) -> set[str]:
 )
 def test_teams_stay_within_their_allowances_and_objects(seed: int) -> None:
     """It would prove nothing if every request were refused, so some must succeed."""
-    assert run(play(seed)).total() >= 5
+    with asyncio.Runner(loop_factory=MeteredLoop) as runner:
+        assert runner.run(play(seed)).total() >= 5
