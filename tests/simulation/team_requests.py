@@ -122,7 +122,7 @@ class Requests:
         if label == "service":
             spec.CopyFrom(self._service(name))
             if self._chance(0.3):
-                spec.standalone_state = types.TASK_STATE_RUNNING
+                spec.standalone_state, spec.mode.replicated.replicas = types.TASK_STATE_RUNNING, 1
                 spec.task.standalone.like_service_id = self._rng.choice(["", self._reference(Service)])
         if self._chance(0.4):
             spec.annotations.labels[NAMESPACE_LABEL] = self._near()

@@ -110,6 +110,18 @@ async def test_one_command_allows_a_whole_stack(cluster: TeamCluster) -> None:
 
 
 @simulated
+async def test_the_advice_for_a_port_keeps_the_other_ports(cluster: TeamCluster) -> None:
+    """The first list of ports replaces the default range."""
+    await set_team(cluster)
+    web, mail = mounting("web"), mounting("mail")
+    web.endpoint.ports.add(target_port=80, published_port=8080)
+    mail.endpoint.ports.add(target_port=25, published_port=25)
+    await cluster.deploy(DEPLOYER, stack(web))
+    with pytest.raises(PermissionDenied, match="orch team set shop --ports 25,8080"):
+        await cluster.deploy(DEPLOYER, stack(mail))
+
+
+@simulated
 async def test_teams_do_not_overlap(cluster: TeamCluster) -> None:
     """They share no name, writable directory, domain or port, and a concurrent change is not lost."""
     ports = [{"first": 8000, "last": 8099}]

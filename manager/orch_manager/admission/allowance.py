@@ -41,7 +41,7 @@ from orch_model.volumes.drivers import FileSystem, is_local_driver
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Volume
 from orch_proto.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec, Team, VolumeSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, NetworkAttachmentConfig, PortConfig
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount, NetworkAttachmentConfig, PortConfig
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -79,7 +79,7 @@ class Allowance:
         self._new_networks = new_networks or {}
         self._new_services = new_services
 
-    def check(self, specs: Iterable[Any], what: str) -> None:
+    def check(self, specs: Collection[Any], what: str) -> None:
         """Checks specs of any kind. The administrators' specs pass.
 
         Raises:
@@ -94,11 +94,16 @@ class Allowance:
         current_call().privileges = tuple(fewest_rules(item.value for item in everything if item.option == "--allow"))
         why = "; ".join(describe_excesses(subject, excesses) for subject, excesses in found.items())
         advice = "leave that out, or have an admin run it under a name that is not the team's"
-        if command := allowing_command(self._team, everything):
+        if command := allowing_command(self._team, everything, self._used_ports(specs)):
             advice = f"leave that out, or have an admin run: {command}"
         raise PermissionDenied(
             what, f"it exceeds what team {self._team.name} may use: {why}", advice, denial=everything[0].denial
         )
+
+    def _used_ports(self, specs: Iterable[Any]) -> set[int]:
+        services = [item.spec for item in self._reader.find(Service, team=self._team.name)]
+        services += [spec for spec in specs if isinstance(spec, ServiceSpec)]
+        return {port.published_port for spec in services for port in spec.endpoint.ports if port.published_port}
 
     def excesses(self, spec: Any) -> Iterator[Excess]:
         """Yields what the spec of a service, network, secret, config or volume has too much."""
@@ -114,9 +119,11 @@ class Allowance:
 
     def task_excesses(self, spec: TaskSpec) -> Iterator[Excess]:
         """Yields what the spec of a task has too much."""
-        if foreign := list(self._foreign_objects(spec)):
-            yield from foreign  # Its privileges would reveal the options of another owner's volume.
-            return
+        yield from self._foreign_objects(spec)
+        spec = copy.deepcopy(spec)
+        for mount in spec.container.mounts:
+            if mount.volume.HasField("driver") and self._is_foreign_volume(mount):
+                mount.volume.ClearField("driver")  # An error must not reveal the options of another owner's volume.
         needs = network_needs(self._reader, spec, self._new_networks)
         yield from self._privileges(required_of_team(spec.container, needs))
         yield from _settings(forbidden_settings(spec))
@@ -179,7 +186,7 @@ class Allowance:
             yield from self._attachment(attachment)
         for mount in container.mounts:
             yield from self._labels(mount.volume.labels)
-            if mount.type == MOUNT_TYPE_VOLUME and mount.source and not self._has_volume(mount.source):
+            if self._is_foreign_volume(mount):
                 yield Excess(f"volume {mount.source}")
         for source in all_images(container):
             if image_owner(all_teams(self._reader), source.image) not in (ADMINISTRATORS, self._team.name):
@@ -208,6 +215,9 @@ class Allowance:
 
     def _has_name(self, kind: Kind, name: str) -> bool:
         return owner_by_name(self._reader, kind, name) == self._team.name
+
+    def _is_foreign_volume(self, mount: Mount) -> bool:
+        return mount.type == MOUNT_TYPE_VOLUME and bool(mount.source) and not self._has_volume(mount.source)
 
     def _has_volume(self, source: str) -> bool:
         if key := creator_key(source):
@@ -239,8 +249,11 @@ def describe_excesses(subject: str, excesses: Iterable[Excess]) -> str:
     return f"{subject} uses {', '.join(dict.fromkeys(excess.what for excess in excesses))}"
 
 
-def allowing_command(team: Team, excesses: Sequence[Excess]) -> str:
-    """Returns the command that allows a team all these things, or an empty string if there is none."""
+def allowing_command(team: Team, excesses: Sequence[Excess], used_ports: Iterable[int] = ()) -> str:
+    """Returns the command that allows a team all these things, or an empty string if there is none.
+
+    A list of ports replaces the default range, so it includes the `used_ports`.
+    """
     if not all(excess.option for excess in excesses):
         return ""
 
@@ -250,6 +263,7 @@ def allowing_command(team: Team, excesses: Sequence[Excess]) -> str:
     options = [("--allow", rule) for rule in fewest_rules(values("--allow"))]
     options += [(option, value) for option in ("--domain", "--network") for value in values(option)]
     if ports := values("--ports"):
+        ports = sorted({*ports, *(str(port) for port in used_ports if not lists_port(team, port))}, key=int)
         options.append(("--ports", ",".join(filter(None, [format_ports(team), *ports]))))
     return shlex.join(["orch", "team", "set", team.name, *(word for pair in options for word in pair)])
 

@@ -80,6 +80,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     _check_settings(transaction, team, old, what)
     change = TeamChange(warnings=_check_risks(team, old, what, force=request.force))
     warned = reliance_warnings(transaction, _admin_specs(transaction))
+    known_problems = _problems(transaction)
     if request.adopt:
         change.transferred.extend(_adopt(transaction, team, request.kept, what))
     elif not old.name and (existing := _existing(transaction, team.name)):
@@ -88,7 +89,14 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     cluster = transaction.edit(Cluster, cluster_of(transaction).id)
     cluster.teams[team.name].CopyFrom(team)
     transaction.update(cluster)
-    change.warnings.extend(_fit_everything(transaction, what))
+    if problems := _problems(transaction) - known_problems:
+        advice = "allow that too, or change or remove what uses it and wait for its tasks to stop"
+        if request.adopt:
+            advice += "; --except STACK leaves a stack to the administrators"
+        raise FailedPrecondition(what, f"this would not be allowed: {_listed(problems)}", advice)
+    for service in transaction.all(Service):
+        if service.team:
+            change.warnings.extend(fit_service(transaction, service))
     if request.adopt or _quota(team) != _quota(old):
         check_new_quota(transaction, team, what)
     for name in set(team.networks) - set(old.networks):
@@ -218,23 +226,17 @@ def _transfer(transaction: Transaction, items: Sequence[Named], owner: str, what
     return sorted(map(describe_object, items))
 
 
-def _fit_everything(transaction: Transaction, what: str) -> list[str]:
-    """Checks the objects of all teams, since one team's ports and names are taken from the others. Returns warnings."""
-    owned = [
-        member for item in top_level_objects(transaction) if item.team for member in with_members(transaction, item)
-    ]
-    problems = [
+def _problems(reader: StoreReader) -> set[str]:
+    """Describes what exceeds an allowance. One team's ports and names are taken from the others, so all are checked.
+
+    A spec may still name what its team has removed, such as a container's volume. That must not block other changes.
+    """
+    owned = (member for item in top_level_objects(reader) if item.team for member in with_members(reader, item))
+    return {
         describe_excesses(describe_object(item), excesses)
         for item in owned
-        if not isinstance(item, Stack) and (excesses := stored_excesses(transaction, item))
-    ]
-    if problems:
-        advice = (
-            "allow that too, or change or remove what uses it and wait for its tasks to stop; "
-            "with --adopt, --except STACK leaves a stack to the administrators"
-        )
-        raise FailedPrecondition(what, f"this would not be allowed: {_listed(problems)}", advice)
-    return [warning for item in owned if isinstance(item, Service) for warning in fit_service(transaction, item)]
+        if not isinstance(item, Stack) and (excesses := stored_excesses(reader, item))
+    }
 
 
 def _listed(items: Iterable[str]) -> str:
