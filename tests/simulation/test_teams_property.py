@@ -95,6 +95,7 @@ def check_task(store: StoreReader, team: Team, task: TaskSpec) -> None:
     networks = filter(None, (store.get(Network, use.target) for use in task.networks))
     used += [network for network in networks if name_of(network) not in team.networks]
     used += store.find(Service, name=container.namespaces.network.removeprefix("service:"))
+    used.append(store.get(Service, task.standalone.like_service_id))
     for mount in container.mounts:
         assert not mount.volume.driver.options
         if mount.type == types.MOUNT_TYPE_BIND:

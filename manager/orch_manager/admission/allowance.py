@@ -178,6 +178,9 @@ class Allowance:
     def _foreign_objects(self, spec: TaskSpec) -> Iterator[Excess]:
         container = spec.container
         yield from self._labels(container.labels)
+        model = self._reader.get(Service, spec.standalone.like_service_id)
+        if model is not None and model.team != self._team.name:
+            yield Excess("the settings of another owner's service")
         for secret in secret_references(container):
             yield from self._content(Secret, secret.secret_id)
         for config in container.configs:
