@@ -112,7 +112,7 @@ def _is_spare(pid: int, args: bytes) -> bool:
 
     Their number depends on recent demand, so they and their cgroups are not leaks, unless they outlive the keeper.
     """
-    if b"orch_runtime.supervisor" not in args:
+    if not args.startswith(b"orch-fork"):
         return False
     try:
         status = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())

@@ -1,7 +1,7 @@
 """The container runtime, which turns a plan into an isolated process.
 
 Modules that the supervisor loads set ``TYPE_CHECKING = False`` instead of importing `typing`. That import takes 8 ms
-and adds 0.8 MiB to the 4.4 MiB of private memory that the supervisor forks for every container.
+and adds 0.8 MiB to the 4.4 MiB of private memory that is forked for every container.
 """
 
 import sys

@@ -19,12 +19,12 @@ import socket
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
 from orch_kernel.fdstore import unpack_descriptors
+from orch_runtime.capabilities import last_capability
 from orch_runtime.child import apparmor, execute, hooks, identity, rootfs, stage, terminal, userns
 from orch_runtime.child.init import cover_descriptors, run_init
 from orch_runtime.child.reaper import rename_process
 from orch_runtime.child.steps import (
     close_all_except,
-    disable_imports,
     join_cgroups,
     loopback_up,
     set_names,
@@ -45,14 +45,13 @@ START_ERROR_FILE = "start-error"
 class PreparedChild:
     """The state that a child inherits or sets up before it receives its plan."""
 
-    def __init__(self, channel: socket.socket, host_mounts_fd: int, base: str, last_capability: int) -> None:
+    def __init__(self, channel: socket.socket, host_mounts_fd: int, base: str, *, has_netns: bool) -> None:
         self.channel = channel
         self.host_mounts_fd = host_mounts_fd
         self.base = base
-        self.last_capability = last_capability
         self.own_mounts_fd = -1
         self.sysctl_fd = -1
-        self.has_netns = False
+        self.has_netns = has_netns
         #: The container's state directory on the host; -1 before the plan arrives and while it is hidden.
         self.directory_fd = -1
         #: The sockets that hold the hidden state directory. A pooled child creates them before its plan arrives.
@@ -85,20 +84,21 @@ class PreparedChild:
 
 
 def run_container_child(
-    prepared: PreparedChild,
+    *,
+    channel_fd: int,
+    host_mounts_fd: int,
+    base: str,
     join: list[str],
     stages: list[StagePlan],
     controllers: list[tuple[str, str]],
-    *,
+    has_netns: bool,
     own_cgroup: bool,
 ) -> None:
     """Prepares the child, waits for a plan and executes the container's program. Never returns."""
     exit_code = 126
+    channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET, 0, channel_fd)
+    prepared = PreparedChild(channel, host_mounts_fd, base, has_netns=has_netns)
     try:
-        channel = prepared.channel
-        close_all_except(channel.fileno(), prepared.host_mounts_fd)
-        disable_imports()
-        kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)
         if own_cgroup:
             kernel.unshare(kernel.CLONE_NEWCGROUP)
@@ -151,7 +151,7 @@ def _receive_plan(channel: socket.socket) -> tuple[Plan, list[int]]:
     if not data:
         os._exit(0)
     received = unpack_descriptors(ancillary)
-    plan, layout = marshal.loads(data)  # noqa: S302 -- from our own parent, over our own socket pair
+    plan, layout = marshal.loads(data)  # noqa: S302 -- from the supervisor, over our own socket pair
     return plan, [received[position] if position >= 0 else -1 for position in layout]
 
 
@@ -216,7 +216,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     if not plan["init"]:
         os.setsid()
     userns.enter(userns_fd, process.get("userns"), groups)
-    identity.confine(process, uid, gid, groups, prepared.last_capability)
+    identity.confine(process, uid, gid, groups, last_capability())
     identity.load_deferred_filter(process)
     if "start_hooks" in plan:
         prepared.close_all_but_channel()

@@ -8,43 +8,37 @@ import select
 
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
+from orch_runtime.capabilities import last_capability
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
-from orch_runtime.child.steps import close_all_except, disable_imports, join_cgroups, set_oom_score
+from orch_runtime.child.steps import join_cgroups, set_oom_score
 from orch_runtime.errors import SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import TypedDict
-
     from orch_runtime.plan import ProcessPlan
-
-    class ExecStreams(TypedDict):
-        """A command's streams: three descriptors, or a `console` socket (otherwise -1) that receives a terminal."""
-
-        standard: list[int]
-        console: int
-        rows: int
-        columns: int
-
 
 _NAMESPACES = (
     kernel.CLONE_NEWNS | kernel.CLONE_NEWUTS | kernel.CLONE_NEWIPC | kernel.CLONE_NEWNET | kernel.CLONE_NEWCGROUP
 )
 
 
-def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
+def run_exec_child(
+    *,
     pidfd: int,
+    status: int,
+    stdin: int = -1,
+    stdout: int = -1,
+    stderr: int = -1,
+    console: int = -1,
+    terminal_size: tuple[int, int],
     join: list[str],
     process: ProcessPlan,
-    streams: ExecStreams,
-    status: int,
-    last_capability: int,
-    *,
     is_streaming: bool,
     reap: bool,
 ) -> None:
     """Enters the container and executes the command. Never returns.
 
+    The command gets the three streams, or a new terminal whose master is sent over the socket `console`.
     A failure is written to `status` as JSON. End of file without data means success.
 
     With `is_streaming`, the command may outlive the supervisor. `status` is then a socket, and the child waits on it
@@ -53,13 +47,9 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
     """
     exit_code = 126
     try:
-        console, standard = streams["console"], streams["standard"]
-        close_all_except(*{fd for fd in (pidfd, status, console, *standard) if fd >= 0})
-        disable_imports()
+        standard = [stdin, stdout, stderr]
         if reap:
             reaper.rename_process(b"orch-reaper")
-        # Do this before the container can see us, because our /proc/PID exposes the host's interpreter.
-        kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
         join_cgroups(join)
         set_oom_score(process.get("oom_score_adj", 0), [])
         apparmor.request_profile(process.get("apparmor"))
@@ -75,13 +65,13 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
         identity.set_rlimits(process["rlimits"], [])
         env = execute.environment(process["env"], home)
         if console >= 0:
-            master, slave = terminal.open_terminal(streams["rows"], streams["columns"])
+            master, slave = terminal.open_terminal(*terminal_size)
             terminal.take_control(slave, host_uid)
             terminal.send_master(console, master)
             standard = [slave, slave, slave]
         execute.set_standard_descriptors(standard, host_uid, host_gid)
         userns.enter(pidfd, process.get("userns"), groups)
-        identity.confine(process, uid, gid, groups, last_capability)
+        identity.confine(process, uid, gid, groups, last_capability())
         if is_streaming:
             if not os.read(status, 1):
                 os._exit(137)

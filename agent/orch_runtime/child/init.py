@@ -1,7 +1,7 @@
 """A minimal PID 1 for `init: true`.
 
-It starts the program, forwards signals, reaps orphans and exits with the program's code. It is a fork of the supervisor
-that never calls execve, so it uses only about 0.4 MB of private memory. It holds the supervisor's memory, so the
+It starts the program, forwards signals, reaps orphans and exits with the program's code. It is a copy of a fork server
+that never calls execve, so it uses little private memory. Its /proc/PID leads to the host's interpreter, so the
 container must not be able to inspect it.
 """
 

@@ -2,7 +2,7 @@
 
 Without it, orphans go to the container's init process. Most programs never wait for them, and each zombie counts
 against the process limit. A subreaper adopts only orphans of its own PID namespace (prctl(2)), so the supervisor cannot
-do this from outside. Like the init process, the reaper is a fork of the supervisor that never calls execve.
+do this from outside. Like the init process, the reaper is a copy of a fork server that never calls execve.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from orch_kernel import process as kernel
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.errors import SetupFailed
 
-#: Tells the reaper to kill the check. The supervisor has no handler for it that a new fork could inherit.
+#: Tells the reaper to kill the check. A fork server has no handler for it that a new fork could inherit.
 ABORT_SIGNAL: int = signal.SIGALRM
 #: Fields of /proc/PID/stat, counted from the one after the name (proc_pid_stat(5)).
 _PARENT, _ARGUMENTS_START, _ARGUMENTS_END = 1, 45, 46
 
 
 def rename_process(title: bytes) -> None:
-    """Replaces this process's name and command line, so that `ps` and `pgrep` do not show the supervisor's.
+    """Replaces this process's name and command line, so that `ps` and `pgrep` do not show the inherited ones.
 
     Call this while the host's /proc is still visible.
     """

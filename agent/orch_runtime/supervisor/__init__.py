@@ -1,1 +1,1 @@
-"""The supervisor: a single-threaded process that forks containers, monitors them and writes their logs."""
+"""The supervisor: a single-threaded process that starts containers, monitors them and writes their logs."""

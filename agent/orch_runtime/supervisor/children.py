@@ -14,7 +14,6 @@ import time
 from orch_kernel import KernelError, process
 from orch_kernel.buffers import enlarge_buffers
 from orch_kernel.fdstore import unpack_descriptors
-from orch_runtime.capabilities import last_capability
 from orch_runtime.child import container as container_child
 from orch_runtime.keeper import start_time
 from orch_runtime.log import WARNING, log
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from orch_kernel.loop import Loop
     from orch_runtime.cgroups import CgroupBackend
     from orch_runtime.plan import Plan, StagePlan
+    from orch_runtime.supervisor.fork_server import ForkServer
 
 _NAMESPACES = {
     "pid": process.CLONE_NEWPID,
@@ -100,7 +100,8 @@ class Child:
 class ChildPool:
     """A pool of pre-forked children."""
 
-    def __init__(self, loop: Loop, cgroups: CgroupBackend, base: str, size: int) -> None:
+    def __init__(self, loop: Loop, cgroups: CgroupBackend, forks: ForkServer, base: str, size: int) -> None:
+        self._forks = forks
         self._loop = loop
         self._cgroups = cgroups
         self.groups = QuotaGroups(cgroups)
@@ -108,7 +109,6 @@ class ChildPool:
         self._start_rate = StartRate(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         self._is_closed = False
         self._host_mounts_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-        self._last_capability = last_capability()
         self._controllers = cgroups.container_mounts()
         self._idle: list[Child] = []
         self._stages: list[StagePlan] = []
@@ -152,30 +152,24 @@ class ChildPool:
     def _fork(
         self, cgroup: str, stages: list[StagePlan], stage_key: str, *, netns: bool, shared: Sequence[str]
     ) -> Child:
-        join = self._cgroups.join_paths(cgroup)
+        arguments = {
+            "base": self._base,
+            "join": self._cgroups.join_paths(cgroup),
+            "stages": stages,
+            "controllers": self._controllers,
+            "has_netns": netns,
+            "own_cgroup": "cgroup" not in shared,
+        }
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         cgroup_fd = self._cgroups.open_for_clone(cgroup)
-        flags = process.CLONE_PARENT | process.CLONE_NEWNS | (process.CLONE_NEWNET if netns else 0)
+        flags = process.CLONE_NEWNS | (process.CLONE_NEWNET if netns else 0)
         flags |= sum(flag for kind, flag in _NAMESPACES.items() if kind not in shared)
+        descriptors = {"channel_fd": theirs.fileno(), "host_mounts_fd": self._host_mounts_fd, "cgroup": cgroup_fd}
         try:
-            pid, pidfd = process.clone3(flags, cgroup_fd)
-        except BaseException:
+            pid, pidfd = self._forks.fork(container_child.run_container_child, arguments, descriptors, flags)
+        finally:
+            theirs.close()
             close_all([cgroup_fd])
-            raise
-        if pid == 0:
-            try:
-                prepared = container_child.PreparedChild(
-                    theirs, self._host_mounts_fd, self._base, self._last_capability
-                )
-                prepared.has_netns = netns
-                container_child.run_container_child(
-                    prepared, join, stages, self._controllers, own_cgroup="cgroup" not in shared
-                )
-            finally:
-                os._exit(126)
-        theirs.close()
-        if cgroup_fd >= 0:
-            os.close(cgroup_fd)
         self._cgroups.adopt(cgroup, pid)
         child = Child(pid, pidfd, ours, cgroup)
         child.has_netns = netns

@@ -12,9 +12,7 @@ import os
 import socket
 import time
 
-from orch_kernel import process
 from orch_runtime import names
-from orch_runtime.capabilities import last_capability
 from orch_runtime.child.exec_command import run_exec_child
 from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
@@ -27,11 +25,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from orch_runtime.child.exec_command import ExecStreams
     from orch_runtime.plan import ProcessPlan
     from orch_runtime.supervisor.commands import Done
     from orch_runtime.supervisor.container import Container
     from orch_runtime.supervisor.core import Supervisor
+    from orch_runtime.supervisor.fork_server import ForkServer
 
 MAX_RUNNING = 256
 MAX_TIMEOUT_MS = 24 * 3600 * 1000
@@ -40,10 +38,10 @@ MAX_TIMEOUT_MS = 24 * 3600 * 1000
 class Execs:
     """The commands that are running in containers."""
 
-    def __init__(self, supervisor: Supervisor) -> None:
+    def __init__(self, supervisor: Supervisor, *, keeper_forks: ForkServer, own_forks: ForkServer) -> None:
         self._supervisor = supervisor
-        self._own_pids_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
-        self._last_capability = last_capability()
+        self._keeper_forks = keeper_forks
+        self._own_forks = own_forks
         self.running = 0
         self._streaming: dict[int, StreamingCommand] = {}
         supervisor.on_other_exit = self._on_exit
@@ -71,7 +69,7 @@ class Execs:
         reap = bool(request.get("reap"))
         output, output_writer = os.pipe2(os.O_CLOEXEC)
         status, status_writer = os.pipe2(os.O_CLOEXEC)
-        streams: ExecStreams = {"standard": [-1, output_writer, output_writer], "console": -1, "rows": 0, "columns": 0}
+        streams = {"stdout": output_writer, "stderr": output_writer}
         try:
             pid, pidfd = self._fork(container, confined, streams, status_writer, is_streaming=False, reap=reap)
         except BaseException:
@@ -101,10 +99,10 @@ class Execs:
         self._check(container)
         timeout_ms = _integer(request, "timeout_ms", 0, 0, MAX_TIMEOUT_MS)
         confined = _confined(container, request)
-        streams = _streams(request, descriptors)
+        streams, size = _streams(request, descriptors)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         with ours, theirs:
-            pid, pidfd = self._fork(container, confined, streams, theirs.fileno(), is_streaming=True)
+            pid, pidfd = self._fork(container, confined, streams, theirs.fileno(), is_streaming=True, size=size)
             status = ours.detach()
         command = StreamingCommand(self._supervisor, pid, pidfd, status, self._counted(done), container.directory)
         self._streaming[pid] = command
@@ -128,36 +126,24 @@ class Execs:
         self,
         container: Container,
         confined: ProcessPlan,
-        streams: ExecStreams,
+        streams: dict[str, int],
         status: int,
         *,
         is_streaming: bool,
         reap: bool = False,
+        size: tuple[int, int] = (0, 0),
     ) -> tuple[int, int]:
         cgroups = self._supervisor.cgroups
-        confined = restrict_mknod(confined, cgroups)
-        join = cgroups.exec_paths(container.cgroup)
-        # setns on a PID namespace affects only future children, so switch for the duration of the fork.
-        process.setns(container.pidfd, process.CLONE_NEWPID, f"PID namespace of {container.id}")
-        try:
-            pid, pidfd = process.clone3(process.CLONE_PARENT if is_streaming else 0)
-            if pid == 0:
-                try:
-                    run_exec_child(
-                        container.pidfd,
-                        join,
-                        confined,
-                        streams,
-                        status,
-                        self._last_capability,
-                        is_streaming=is_streaming,
-                        reap=reap,
-                    )
-                finally:
-                    os._exit(126)
-        finally:
-            process.setns(self._own_pids_fd, process.CLONE_NEWPID, "the supervisor's PID namespace")
-        return pid, pidfd
+        arguments = {
+            "join": cgroups.exec_paths(container.cgroup),
+            "process": restrict_mknod(confined, cgroups),
+            "terminal_size": size,
+            "is_streaming": is_streaming,
+            "reap": reap,
+        }
+        descriptors = {**streams, "status": status, "pidfd": container.pidfd, "pid_namespace": container.pidfd}
+        forks = self._keeper_forks if is_streaming else self._own_forks
+        return forks.fork(run_exec_child, arguments, descriptors)
 
     def _on_exit(self, pid: int, start: int, status: int) -> None:
         command = self._streaming.get(pid)
@@ -198,19 +184,16 @@ def _confined(container: Container, request: dict[str, object]) -> ProcessPlan:
     return {**_merge(plan["process"], request), "oom_score_adj": plan["oom_score_adj"] or 0}
 
 
-def _streams(request: dict[str, object], descriptors: Sequence[int]) -> ExecStreams:
-    streams: ExecStreams = {"standard": [], "console": -1, "rows": 0, "columns": 0}
+def _streams(request: dict[str, object], descriptors: Sequence[int]) -> tuple[dict[str, int], tuple[int, int]]:
+    """Returns a command's descriptors by name, and the rows and columns of its terminal."""
     if request.get("terminal"):
         if len(descriptors) != 1:
             raise InvalidConfig("descriptors", "must be one unix socket, over which the terminal is sent")
-        streams["console"] = descriptors[0]
-        streams["rows"] = _integer(request, "rows", 0, 0, 65535)
-        streams["columns"] = _integer(request, "columns", 0, 0, 65535)
-    else:
-        if len(descriptors) != 3:
-            raise InvalidConfig("descriptors", "must be stdin, stdout and stderr, or none")
-        streams["standard"] = list(descriptors)
-    return streams
+        size = (_integer(request, "rows", 0, 0, 65535), _integer(request, "columns", 0, 0, 65535))
+        return {"console": descriptors[0]}, size
+    if len(descriptors) != 3:
+        raise InvalidConfig("descriptors", "must be stdin, stdout and stderr, or none")
+    return dict(zip(("stdin", "stdout", "stderr"), descriptors, strict=True)), (0, 0)
 
 
 def _integer(request: dict[str, object], key: str, default: int, low: int, high: int) -> int:

@@ -20,6 +20,7 @@ from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.core import Supervisor
 from orch_runtime.supervisor.execs import Execs
 from orch_runtime.supervisor.files import listen_at
+from orch_runtime.supervisor.fork_server import ForkServer
 from orch_runtime.supervisor.handover import hand_over_and_exit, receive_handover
 from orch_runtime.supervisor.operations import Operations
 from orch_runtime.supervisor.recovery import recover
@@ -85,28 +86,32 @@ def main(arguments: list[str]) -> int:
     if store.fileno() < 0:
         sys.stderr.write("supervisor: must be started by the keeper\n")
         return 2
-    store.restore()
+    # Children inherit this. Their /proc/PID would otherwise show a container the host's interpreter.
     process.prctl(process.PR_SET_DUMPABLE, 0)
+    # Children share this memory copy-on-write. Collections must not touch it, and must not delay a start.
+    gc.collect()
+    gc.disable()
+    gc.freeze()
+    loop = Loop(_log_callback_error)
+    # Whatever this process has read up to here is copied into every container.
+    keeper_forks = ForkServer(root, loop, below_keeper=True)
+    own_forks = ForkServer(root, loop, below_keeper=False)
+    store.restore()
     if not _acquire_lock(root, store.channel):
         return 0
     receive_handover(root, store)
     base = f"{root}/stage"
     os.makedirs(base, 0o700, exist_ok=True)
-    loop = Loop(_log_callback_error)
     cgroups = open_backend(options["--cgroup-parent"])
-    pool = ChildPool(loop, cgroups, base, int(options.get("--pool", DEFAULT_POOL_SIZE)))
+    pool = ChildPool(loop, cgroups, keeper_forks, base, int(options.get("--pool", DEFAULT_POOL_SIZE)))
     supervisor = Supervisor(root, loop, cgroups, pool, store)
     listener = _listen(root, store)
-    execs = Execs(supervisor)
+    execs = Execs(supervisor, keeper_forks=keeper_forks, own_forks=own_forks)
     recover(supervisor, execs)
     server = SupervisorServer(loop, listener, Operations(supervisor, execs).handlers)
     supervisor.publish = server.publish
     loop.on_quiet = lambda: pool.refill() or _collect_garbage()
     loop.watch(store.channel.fileno(), lambda _events: _on_keeper(supervisor, store.channel), select.EPOLLIN)
-    # Children share this memory copy-on-write. Collections must not touch it, and must not delay a start.
-    gc.collect()
-    gc.disable()
-    gc.freeze()
     log(INFO, "supervisor.started")
     loop.run()
     return 0
