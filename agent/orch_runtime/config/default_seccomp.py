@@ -20,8 +20,8 @@ from typing import Any
 
 _FILES = """
 access faccessat faccessat2 chdir fchdir chmod fchmod fchmodat fchmodat2 chown chown32 fchown fchown32 fchownat lchown
-lchown32 close close_range copy_file_range creat dup dup2 dup3 fadvise64 fadvise64_64 arm_fadvise64_64 fallocate fcntl
-fcntl64 fdatasync flock fstat fstat64 fstatat64 newfstatat fstatfs fstatfs64 statfs statfs64 ustat fsync ftruncate
+lchown32 close close_range copy_file_range creat dup dup2 dup3 fadvise64 fadvise64_64 arm_fadvise64_64 fallocate
+fdatasync flock fstat fstat64 fstatat64 newfstatat fstatfs fstatfs64 statfs statfs64 ustat fsync ftruncate
 ftruncate64 truncate truncate64 futimesat utime utimes utimensat utimensat_time64 getcwd getdents getdents64 ioctl
 lgetxattr getxattr fgetxattr listxattr llistxattr flistxattr setxattr lsetxattr fsetxattr removexattr lremovexattr
 fremovexattr getxattrat setxattrat listxattrat removexattrat link linkat symlink symlinkat _llseek lseek stat stat64
@@ -105,6 +105,8 @@ _ANY_NAMESPACE = sum(_NEW_NAMESPACES)
 #: Safe arguments to personality(2): Linux, Linux32, either with UNAME26, and the query value.
 _PERSONALITIES = (0x0, 0x0008, 0x20000, 0x20008, 0xFFFFFFFF)
 _AF_VSOCK = 40  # reaches the hypervisor regardless of network namespaces
+# include/uapi/linux/fcntl.h: Linux's own commands start with F_SETLEASE, 0x400. F_SETDELEG is 0x410.
+_LEASE, _LEASE_MASK = 0x400, 0x40F
 
 
 def default_profile() -> dict[str, Any]:
@@ -114,6 +116,7 @@ def default_profile() -> dict[str, Any]:
         *(_allow(["personality"], _argument("SCMP_CMP_EQ", domain)) for domain in _PERSONALITIES),
         _allow(["socket"], _argument("SCMP_CMP_NE", _AF_VSOCK)),
         _refuse(["socket"], _argument("SCMP_CMP_EQ", _AF_VSOCK), code=errno.EAFNOSUPPORT),
+        *_fcntl_without_leases(),
     ]
     without_admin = {"caps": ["CAP_SYS_ADMIN"]}
     for call in ("clone", "unshare"):
@@ -138,6 +141,20 @@ def default_profile() -> dict[str, Any]:
     return {"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": errno.ENOSYS, "syscalls": rules}
 
 
+def _fcntl_without_leases() -> list[dict[str, Any]]:
+    """Returns rules that refuse leases and delegations, with the error of a file system that has none.
+
+    Even through a read-only mount, a lease on a file such as /etc/localtime stops every program on the host that opens
+    it. The rules use masks because the kernel ignores the upper half of the command.
+    """
+    calls = ["fcntl", "fcntl64"]
+    bits = (0x1, 0x2, 0x4, 0x8, 0x400)  # every other command differs in one of the mask's bits
+    return [
+        _refuse(calls, _argument("SCMP_CMP_MASKED_EQ", _LEASE_MASK, _LEASE, index=1), code=errno.EINVAL),
+        *(_allow(calls, _argument("SCMP_CMP_MASKED_EQ", bit, bit & ~_LEASE, index=1)) for bit in bits),
+    ]
+
+
 def _allow(names: Sequence[str], *arguments: dict[str, Any]) -> dict[str, Any]:
     return {"names": list(names), "action": "SCMP_ACT_ALLOW", "args": list(arguments)}
 
@@ -146,5 +163,5 @@ def _refuse(names: Sequence[str], *arguments: dict[str, Any], code: int = errno.
     return {"names": list(names), "action": "SCMP_ACT_ERRNO", "errnoRet": code, "args": list(arguments)}
 
 
-def _argument(operator: str, value: int, second: int = 0) -> dict[str, Any]:
-    return {"index": 0, "op": operator, "value": value, "valueTwo": second}
+def _argument(operator: str, value: int, second: int = 0, *, index: int = 0) -> dict[str, Any]:
+    return {"index": index, "op": operator, "value": value, "valueTwo": second}

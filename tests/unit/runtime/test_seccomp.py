@@ -72,6 +72,16 @@ def test_default_filter_verdicts() -> None:
     assert verdict(admin, MOUNT) == verdict(admin, CLONE3) == verdict(admin, UNSHARE, 0x20000) == ALLOW
 
 
+@pytest.mark.parametrize(("architecture", "fcntl"), [(X86_64, 72), (I386, 55), (I386, 221)])
+def test_only_leases_are_refused_by_fcntl(architecture: int, fcntl: int) -> None:
+    """F_SETLEASE and F_SETDELEG fail, whatever the bits that the kernel ignores. Locks and the rest work."""
+    program = default_filter(*DEFAULT_CAPABILITIES)
+    for command in (*range(64), *range(1024, 1056)):
+        expected = ERRNO | errno.EINVAL if command in (1024, 1040) else ALLOW
+        for ignored in (0, 1 << 32):
+            assert verdict(program, fcntl, 3, command | ignored, architecture=architecture) == expected
+
+
 @pytest.mark.parametrize("capabilities", [(), DEFAULT_CAPABILITIES, tuple(NUMBERS)], ids=["none", "default", "all"])
 def test_compaction_preserves_verdicts(capabilities: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     """Compaction preserves the verdict for known and unknown calls, on each architecture and with arguments."""
