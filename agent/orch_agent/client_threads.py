@@ -1,16 +1,17 @@
-"""Runs the blocking calls of each client in its own threads, so that they delay neither tasks nor other clients."""
+"""Runs the blocking calls of each client and each stack in its own threads, so that they delay nobody else."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final, TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
 
 from orch_proto import defaults
 
 _T = TypeVar("_T")
+_Arguments = TypeVarTuple("_Arguments")
 #: The threads of a pool exit when its last call drops the reference to it.
 _pools: Final[WeakValueDictionary[str, ThreadPoolExecutor]] = WeakValueDictionary()
 
@@ -20,3 +21,11 @@ async def run_for_client(client: str, function: Callable[[], _T]) -> _T:
     pool = _pools.setdefault(client, ThreadPoolExecutor(defaults.CLIENT_THREADS, "client"))
     # A cancelled call keeps running. It must keep its pool alive, or the client would get fresh threads.
     return await asyncio.get_running_loop().run_in_executor(pool, lambda _pool: function(), pool)
+
+
+async def run_for_stack(stack: str, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
+    """Runs a function on files that a stack's containers control. They decide how long it takes.
+
+    A service or a container outside any stack counts as a stack of its own.
+    """
+    return await run_for_client(f"stack {stack}", lambda: function(*arguments))

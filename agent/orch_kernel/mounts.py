@@ -60,6 +60,8 @@ RESOLVE_NO_MAGICLINKS = 2
 RESOLVE_NO_SYMLINKS = 4
 RESOLVE_IN_ROOT = 0x10
 
+#: Any rename on the host makes a concurrent lookup of `..` fail, and a container can rename without end.
+_LOOKUP_ATTEMPTS = 256
 _MAX_SYMLINKS = 40  # path_resolution(7)
 
 PROC_SUPER_MAGIC = 0x9FA0
@@ -106,12 +108,13 @@ def open_in_root(root_fd: int, path: str, flags: int, *, resolve: int = 0) -> in
     how = create_string_buffer(
         struct.pack("=3Q", flags | os.O_CLOEXEC, 0, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS | resolve), 24
     )
-    while True:
+    for _ in range(_LOOKUP_ATTEMPTS):
         fd = int(_openat2(SYS_OPENAT2, root_fd, os.fsencode(path), addressof(how), 24))
         if fd >= 0:
             return fd
         if get_errno() not in (errno.EAGAIN, errno.EINTR):
             raise_errno("openat2", path)
+    raise KernelError("openat2", errno.EAGAIN, path)
 
 
 def open_target(root_fd: int, path: str, *, directory: bool, no_symlinks: bool = False) -> int:

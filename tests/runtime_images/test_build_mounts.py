@@ -269,3 +269,11 @@ def test_builder_opens_no_device_that_a_step_made(builder: DirectoryBuilder, con
     steps = "RUN mkdir -p /etc; rm -f /etc/passwd; busybox mknod /etc/passwd c 60 0\nCOPY --chown=app Dockerfile /\n"
     with pytest.raises(BuildError, match="has no 'app'"):
         builder.build_directory(context(steps))
+
+
+def test_steps_get_a_copy_of_the_hosts_file(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
+    """A step cannot lock the node's own file, which the agent reads for every task."""
+    info = builder.build_directory(context("RUN stat -c '%d %i' /etc/hosts > /out; cat /etc/hosts > /copy\n"))
+    own = Path("/etc/hosts")
+    assert text(store, info, "/out") != f"{own.stat().st_dev} {own.stat().st_ino}\n"
+    assert text(store, info, "/copy") == own.read_text()

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import IO
 
 from orch_agent.client_stream import ClientStream
+from orch_agent.client_threads import run_for_client
 from orch_agent.containers.copying import Copy
 from orch_agent.containers.file_info import INIT_FILES, list_changes, stat_path
 from orch_agent.containers.roots import ContainerRoot, ContainerRoots
@@ -57,10 +58,12 @@ class FileCalls:
                     await _send_archive(_pack(root, namespace=root.namespace), client)
                     self._record_event(root.task, "export")
                 case "path_stat":
-                    result.path_stat.CopyFrom(await asyncio.to_thread(stat_path, root.directory, call.path_stat.path))
+                    found = await run_for_client(call.client, lambda: stat_path(root.directory, call.path_stat.path))
+                    result.path_stat.CopyFrom(found)
                 case _:
                     upper, lower, _ = await asyncio.to_thread(self._context.preparer.layers, root.task)
-                    result.changes.extend(await asyncio.to_thread(list_changes, upper, lower, root.mount_points))
+                    changes = await run_for_client(call.client, lambda: list_changes(upper, lower, root.mount_points))
+                    result.changes.extend(changes)
         await client.send(calls.RelayOutput(result=result))
 
     async def write_changes(self, call: calls.ImageCommitCall, file: IO[bytes]) -> dict[str, object]:

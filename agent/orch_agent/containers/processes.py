@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Iterable
 from pathlib import Path
 
 from orch_agent.id_ranges import IdShift
-from orch_kernel import KernelError
-from orch_kernel.mounts import open_in_root
+from orch_kernel.untrusted_files import read_from_container
 from orch_proto import node_pb2 as calls
 from orch_support.text import is_decimal
 
@@ -46,25 +44,9 @@ def read_processes(pids: Iterable[int], container_pid: int, started_at_unix_ms: 
 def user_names(container_pid: int) -> dict[int, str]:
     """Returns user names by UID from the container's /etc/passwd, or an empty mapping if it has none."""
     try:
-        root = os.open(f"/proc/{container_pid}/root", os.O_PATH | os.O_CLOEXEC)
+        text = read_from_container(container_pid, "/etc/passwd", MAX_PASSWD_BYTES).decode(errors="replace")
     except OSError:
         return {}
-    try:
-        descriptor = open_in_root(root, "/etc/passwd", os.O_PATH)
-    except KernelError:
-        return {}
-    finally:
-        os.close(root)
-    try:
-        # A task can put a device node here, and the agent is not bound by the task's device rules.
-        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            return {}
-        with os.fdopen(os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-            text = (file.read(MAX_PASSWD_BYTES) or b"").decode(errors="replace")
-    except OSError:
-        return {}
-    finally:
-        os.close(descriptor)
     names: dict[int, str] = {}
     for line in text.splitlines():
         fields = line.split(":")
@@ -87,7 +69,8 @@ def _read_process(pid: int, boot_ms: int, names: dict[int, str]) -> tuple[calls.
     )
     host_uid = int(status["Uid"].split()[1])
     uid = IdShift.containing(host_uid).to_container(host_uid)
-    arguments = (directory / "cmdline").read_bytes()[:MAX_COMMAND_BYTES].rstrip(b"\0").replace(b"\0", b" ")
+    with (directory / "cmdline").open("rb") as file:
+        arguments = file.read(MAX_COMMAND_BYTES).rstrip(b"\0").replace(b"\0", b" ")
     terminal = int(fields[4])
     on_terminal = terminal >> 8 & 0xFFF in _PSEUDO_TERMINAL_MAJORS
     process = calls.ContainerProcess(

@@ -6,9 +6,11 @@ import asyncio
 import signal
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from orch_agent.client_stream import ClientStream
+from orch_agent.client_threads import run_for_client
 from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.command import Command
 from orch_agent.containers.file_calls import FileCalls
@@ -101,7 +103,8 @@ class ContainerCalls:
                 case "processes":
                     response = await supervisor.call(names.OP_PROCESSES, {"id": task_id})
                     main = controller.status.container
-                    found = await asyncio.to_thread(read_processes, response["pids"], main.pid, main.started_at_unix_ms)
+                    read = partial(read_processes, response["pids"], main.pid, main.started_at_unix_ms)
+                    found = await run_for_client(call.client, read)
                     await client.send(calls.RelayOutput(result=calls.RelayResult(processes=found)))
                 case _:
                     operation = names.OP_PAUSE if call.pause.paused else names.OP_RESUME

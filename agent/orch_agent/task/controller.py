@@ -16,6 +16,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from orch_agent.client_threads import run_for_stack
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.faults import FaultBoundary
 from orch_agent.network.port_conflicts import ports_in_host_mode
@@ -314,7 +315,7 @@ class TaskController:
         self._pod.started()
         if (partner := self._pod.partner) is not None:
             directory = self._context.records.directory(self.task.id)
-            await asyncio.to_thread(join_partner, self.task, self.pod_owner, directory, partner.pid)
+            await run_for_stack(self.task.owner_name, join_partner, self.task, self.pod_owner, directory, partner.pid)
             if self._pod.must_stop:
                 raise TaskFailure("cannot start: its partner is stopping", types.FAILURE_REASON_START)
         try:

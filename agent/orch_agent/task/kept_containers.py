@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
+from orch_agent.client_threads import run_for_stack
 from orch_agent.faults import FaultBoundary
 from orch_agent.task.open_layers import OpenLayers
 from orch_support.cancellation import TaskGroup
@@ -116,7 +117,7 @@ class KeptContainers:
         await self.open_layers.wait(key)
         with FaultBoundary(key):
             kept = self.records[key] = replace(self.records[key], volumes=[])
-            await asyncio.to_thread(delete, key, kept)
+            await run_for_stack(kept.name, delete, key, kept)
             del self.records[key]
             await asyncio.to_thread(self._flush, key)  # last, so that an interrupted removal is repeated
         self.release(key, "")

@@ -21,13 +21,15 @@ from orch_agent.volumes.store import VolumeError
 from orch_images.tar.reader import TarEntry, TarEntryKind
 from orch_images.tar.sparse import Extent
 from orch_images.tar.writer import END_OF_ARCHIVE, encode_header, padding
+from orch_kernel.mounts import RESOLVE_NO_SYMLINKS
+from orch_kernel.untrusted_files import open_confined
 from orch_proto import defaults
 
 _CHUNK_BYTES: Final = defaults.RELAY_CHUNK_BYTES
 _ZEROS: Final = bytes(_CHUNK_BYTES)
 #: Bounds the map of a sparse file. Beyond it, the smallest holes are stored as zeros.
 _MAX_EXTENTS: Final = 100_000
-_OPEN: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_OPEN_DIRECTORY: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_DIRECTORY | os.O_CLOEXEC
 _PORTABLE_XATTRS: Final = ("user.", "security.capability", "system.posix_acl_")
 _PRIVILEGED_XATTRS: Final = ("trusted.", "security.NTACL")
 _KINDS: Final = {
@@ -69,14 +71,17 @@ def _walk(parent: int | None, name: str, path: str = ".", depth: int = 0) -> Ite
         raise VolumeError(f"{path[:200]}... is more than {defaults.VOLUME_DEPTH} directories deep; move it further up")
     try:
         status = os.stat(name, dir_fd=parent, follow_symlinks=False)
-        is_opened = stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)
         target = os.readlink(name, dir_fd=parent) if stat.S_ISLNK(status.st_mode) else ""
-        descriptor = os.open(name, _OPEN, dir_fd=parent) if is_opened else -1
+        descriptor = -1
+        if parent is None or stat.S_ISDIR(status.st_mode):
+            descriptor = os.open(name, _OPEN_DIRECTORY, dir_fd=parent)
+        elif stat.S_ISREG(status.st_mode):
+            descriptor = open_confined(parent, name, resolve=RESOLVE_NO_SYMLINKS)
     except FileNotFoundError:
         if parent is None:
             raise
         return  # removed since the listing
-    if not is_opened:
+    if descriptor < 0:
         if not stat.S_ISSOCK(status.st_mode):
             yield _Found(_entry(path, status, target=target), status)
         return

@@ -224,18 +224,17 @@ def _limit(value: int) -> int:
 
 
 def _host_file(path: str, command: StepCommand) -> dict[str, object]:
-    """Returns the bind mount for /etc/hosts or /etc/resolv.conf: the host's file or a build-specific version."""
-    source, settings, directory = Path(path).resolve(), command.settings, Path(command.work_dir).parent
+    """Returns the bind mount for /etc/hosts or /etc/resolv.conf. It is a copy, so a step cannot lock the host's."""
+    original = Path(path)
+    text = original.read_text(encoding="utf-8", errors="surrogateescape") if original.exists() else ""
     if path == "/etc/resolv.conf" and command.network:
-        source = directory / "resolv.conf"
-        source.write_text(command.network.resolv_conf(), encoding="utf-8")
-        source.chmod(0o644)
-    if path == "/etc/hosts" and settings.hosts:
-        text = source.read_text(encoding="utf-8", errors="surrogateescape") if source.exists() else ""
-        source = directory / "hosts"
-        lines = "".join(f"{address}\t{name}\n" for name, address in settings.hosts.items())
-        source.write_text(f"{text.rstrip()}\n{lines}", encoding="utf-8", errors="surrogateescape")
-        source.chmod(0o644)
+        text = command.network.resolv_conf()
+    if path == "/etc/hosts" and command.settings.hosts:
+        lines = "".join(f"{address}\t{name}\n" for name, address in command.settings.hosts.items())
+        text = f"{text.rstrip()}\n{lines}"
+    source = Path(command.work_dir).with_name(original.name)
+    source.write_text(text, encoding="utf-8", errors="surrogateescape")
+    source.chmod(0o644)
     options = ["bind", "ro", "nosuid", "nodev", "noexec"]
     return {"destination": path, "type": "bind", "source": str(source), "options": options}
 

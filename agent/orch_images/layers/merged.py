@@ -27,6 +27,8 @@ from orch_images.layers.safe_path import (
     name_on_disk,
     opened_entry,
 )
+from orch_kernel.mounts import RESOLVE_NO_SYMLINKS
+from orch_kernel.untrusted_files import open_confined
 
 _LINKS_MAX = 40  # the kernel's limit on links in one path
 #: The limit on the total number of components in a path's link targets. Each one costs a lookup per archive entry.
@@ -78,7 +80,7 @@ class Node:
             raise PathProblem(f"{self.path} is not a regular file; check the path")
         with self.layer() as root:
             parent, name = root.parent(self.path)
-            return os.fdopen(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent), "rb")
+            return os.fdopen(open_confined(parent, name, resolve=RESOLVE_NO_SYMLINKS), "rb")
 
 
 class MergedTree:

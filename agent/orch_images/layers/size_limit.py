@@ -37,8 +37,8 @@ class LayerLimit:
         self._free_bytes = 0
         self._measure_at_s = 0.0
 
-    def violation(self) -> str:
-        """Describes how the layer exceeds its limit, or returns "" if it does not. This call blocks.
+    def is_due(self) -> bool:
+        """Returns whether `violation` would measure the layer. It touches none of the container's files.
 
         The layer is measured whenever usage of the whole file system has grown by the layer's remaining allowance. It
         is also measured once a minute, because deletions elsewhere can hide growth.
@@ -46,11 +46,15 @@ class LayerLimit:
         try:
             disk = os.statvfs(self._upper)
         except OSError:  # the container has exited
-            return ""
+            return False
         free_bytes = disk.f_bfree * disk.f_frsize + disk.f_ffree * _ENTRY_BYTES
         self._room_bytes -= max(self._free_bytes - free_bytes, 0)
         self._free_bytes = free_bytes
-        if self._room_bytes >= 0 and time.monotonic() < self._measure_at_s:
+        return self._room_bytes < 0 or time.monotonic() >= self._measure_at_s
+
+    def violation(self) -> str:
+        """Describes how the layer exceeds its limit, or returns "" if it does not. This call blocks."""
+        if not self.is_due():
             return ""
         try:
             self._room_bytes = self._measure_room()

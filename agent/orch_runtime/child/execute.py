@@ -64,11 +64,12 @@ def _open_null(number: int) -> int:
     The container may have removed it, or replaced it with a link to a descriptor that leads to the host.
     """
     try:
-        fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOCTTY)
+        fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOCTTY | os.O_NONBLOCK)
     except OSError:
         pass
     else:
         if _is_null(os.fstat(fd)):
+            os.set_blocking(fd, True)
             return fd
         os.close(fd)
     if number != 0:

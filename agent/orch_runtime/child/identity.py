@@ -5,11 +5,10 @@ from __future__ import annotations
 import binascii
 import os
 import resource
-import stat
 
-from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
 from orch_kernel.seccomp import load_filter
+from orch_kernel.untrusted_files import open_confined
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.errors import SetupFailed
 
@@ -26,14 +25,15 @@ def _lines(path: str) -> list[list[str]]:
     """Reads a colon-separated file in the container. A missing, special or oversized file counts as empty."""
     root = os.open("/", os.O_PATH)
     try:
-        fd = mounts.open_in_root(root, path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)  # no links through /proc
-    except KernelError:
+        fd = open_confined(root, path)
+    except BlockingIOError as error:  # without the file, the user would get other groups
+        raise SetupFailed(f"cannot read the container's {path}: {error.strerror}") from error
+    except OSError:
         return []
     finally:
         os.close(root)
     try:
-        status = os.fstat(fd)
-        if not stat.S_ISREG(status.st_mode) or status.st_size > _MAX_FILE_BYTES:
+        if os.fstat(fd).st_size > _MAX_FILE_BYTES:
             return []
         text = os.read(fd, _MAX_FILE_BYTES).decode(errors="replace")
     finally:

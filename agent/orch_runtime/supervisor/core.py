@@ -37,12 +37,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from orch_kernel.fdstore import FdStore
-    from orch_kernel.loop import Loop
+    from orch_kernel.loop import Loop, Timer
     from orch_runtime.cgroups import CgroupBackend
     from orch_runtime.plan import LimitsPlan, Plan
 
 MAX_CONTAINERS = 4096
 MAX_IN_FLIGHT = 6
+#: A start that takes longer waits for something, such as a file system that hangs. It continues without its slot.
+_SLOT_S = 2.0
 _OOM_VICTIM_S = 0.2
 
 
@@ -79,8 +81,8 @@ class Supervisor:
         self.on_other_exit: Callable[[int, int, int], None] = lambda _pid, _start, _status: None
         self.scratch = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._queue: list[tuple[Container, Callable[[], None]]] = []
-        #: The containers that hold one of the MAX_IN_FLIGHT start slots.
-        self._starting: set[Container] = set()
+        #: The containers that hold one of the MAX_IN_FLIGHT start slots, and the timers that take them away.
+        self._starting: dict[Container, Timer] = {}
         self.closing = False
 
     # ---- lookup ----
@@ -152,11 +154,15 @@ class Supervisor:
     def _start_queued(self) -> None:
         while self._queue and len(self._starting) < MAX_IN_FLIGHT:
             container, create = self._queue.pop(0)
-            self._starting.add(container)
+            self._take_slot(container)
             create()
 
+    def _take_slot(self, container: Container) -> None:
+        self._starting[container] = self.loop.after(_SLOT_S, lambda: self._release_slot(container))
+
     def _release_slot(self, container: Container) -> None:
-        self._starting.discard(container)
+        if container in self._starting:
+            self._starting.pop(container).cancel()
         if self._queue:
             # Not a direct call: a long queue of starts that all fail would exceed the recursion limit.
             self.loop.after(0, self._start_queued)
@@ -247,6 +253,8 @@ class Supervisor:
             on_ready()
             if container.child is None:
                 return
+        if child.executing:
+            self._release_slot(container)  # execve waits if another container holds a lease on the program
         if child.closed:
             self.loop.forget(child.channel.fileno())
             if child.failure is None and child.executing:

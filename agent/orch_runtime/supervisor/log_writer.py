@@ -201,6 +201,15 @@ class AttachedClient:
             self._on_close(self)
 
 
+def _discard(pipe: int, count: int) -> None:
+    """Removes bytes from a pipe. The container can read its own output, so they may be gone already."""
+    try:
+        while count and (data := os.read(pipe, count)):
+            count -= len(data)
+    except BlockingIOError:
+        return
+
+
 class LogPump:
     """A pump that copies a container's output from its pipes to its log file and attached clients.
 
@@ -312,8 +321,7 @@ class LogPump:
                 return
             self._write(records, stream, at_end=at_end and self._terminal < 0)  # an open terminal may continue the line
             remaining -= consumed
-            while consumed:
-                consumed -= len(os.read(fd, consumed))
+            _discard(fd, consumed)
 
     def _write(self, records: list[bytes], stream: str, *, at_end: bool) -> None:
         if self._file is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import stat
 
 from orch_kernel import process
 from orch_kernel.descriptors import pidfd_open
@@ -158,13 +159,16 @@ def _reopen_pipes(supervisor: Supervisor, container: Container, inodes: list[int
     found: dict[int, int] = {}
     for pid in supervisor.cgroups.processes(container.cgroup)[:_MAX_SCANNED_PROCESSES]:
         for number in (0, 1, 2):
-            path = f"/proc/{pid}/fd/{number}"
+            held = -1
             try:
-                inode = os.stat(path).st_ino
-                if inode in inodes and inode not in found:
-                    found[inode] = os.open(path, mode | os.O_NONBLOCK | os.O_CLOEXEC)
+                held = os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)  # the container may replace it
+                status = os.fstat(held)
+                if stat.S_ISFIFO(status.st_mode) and status.st_ino in inodes and status.st_ino not in found:
+                    found[status.st_ino] = os.open(f"/proc/self/fd/{held}", mode | os.O_NONBLOCK | os.O_CLOEXEC)
             except OSError:
                 continue
+            finally:
+                close_all([held])
         if len(found) == len(inodes):
             break
     return [found[inode] for inode in inodes if inode in found]

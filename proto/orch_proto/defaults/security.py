@@ -167,7 +167,7 @@ GATEWAY_CONNECTIONS: Final = _group.add(
 GATEWAY_CLIENT_CONNECTIONS: Final = _group.add(
     "gateway connections per client", 512, "count", "limit", "`docker stats` opens one per container"
 )
-CLIENT_THREADS: Final = _group.add("threads per client on a node", 8, "count", "limit", "further calls wait")
+CLIENT_THREADS: Final = _group.add("threads per client or stack on a node", 8, "count", "limit", "further calls wait")
 IMAGE_JOBS: Final = _group.add(
     "image jobs on a node", 64, "count", "limit", "for administrators, only builds are refused"
 )

@@ -170,7 +170,7 @@ def test_file_swapped_for_a_fifo_is_not_written(root: tuple[Path, int]) -> None:
     reader = os.open(directory / "data/f", os.O_RDONLY | os.O_NONBLOCK)
     unpacker = ContainerUnpacker(descriptor, Destination("/data/f", "f", in_place=True), keep_owners=True)
     tar = TarStream(make_tar(("f", b"secret")), UnpackLimits())
-    with pytest.raises(CopyFailedError, match="regular file"):
+    with pytest.raises(OSError, match="regular file"):
         unpacker.extract_all(tar)
     assert os.read(reader, 10) == b""
     os.close(reader)

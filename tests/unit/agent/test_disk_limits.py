@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 from orch_agent.worker import disk_limits
+from orch_images.layers.size_limit import LayerLimit
 from orch_images.layers.snapshots import Snapshots
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
@@ -46,4 +48,31 @@ def test_only_tasks_above_the_limit_are_killed(tmp_path: Path, monkeypatch: pyte
     with contextlib.closing(Snapshots(tmp_path)) as snapshots:
         for name, size_bytes in (("small", 1), ("large", 65536)):
             Path(snapshots.prepare(name)[0], "file").write_bytes(os.urandom(size_bytes))
+        assert asyncio.run(first_killed(snapshots)) == "large"
+
+
+def test_a_slow_layer_does_not_suspend_other_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A task is killed while the layers of another stack's many tasks are still being measured."""
+    monkeypatch.setattr(disk_limits, "CHECK_INTERVAL_S", 0.01)
+    release = threading.Event()
+
+    def measure_room(limit: LayerLimit) -> int:
+        return -1 if Path(limit._upper).parent.name == "large" else release.wait(60)
+
+    monkeypatch.setattr(LayerLimit, "_measure_room", measure_room)
+
+    async def first_killed(snapshots: Snapshots) -> str:
+        killed: asyncio.Queue[str] = asyncio.Queue()
+        controllers: Any = {name: RunningTask(name, killed) for name in (*map(str, range(40)), "large")}
+        controllers["large"].task.owner_name = "other"
+        for name in controllers:
+            snapshots.prepare(name)
+        monitor = asyncio.create_task(disk_limits.enforce_disk_limits(controllers, snapshots))
+        try:
+            return await asyncio.wait_for(killed.get(), 20)
+        finally:
+            monitor.cancel()
+            release.set()
+
+    with contextlib.closing(Snapshots(tmp_path)) as snapshots:
         assert asyncio.run(first_killed(snapshots)) == "large"

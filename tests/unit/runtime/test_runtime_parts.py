@@ -275,3 +275,18 @@ def test_the_last_flush_ends_although_a_writer_remains(tmp_path: Path) -> None:
     for fd in scratch:
         os.close(fd)
     assert len((tmp_path / "log").read_text().splitlines()) == 1
+
+
+def test_a_container_that_takes_back_its_output_does_not_stall_the_pump(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A container can read its own output pipe, and close it, while the supervisor logs a line."""
+    loop, scratch = Loop(print), os.pipe()
+    reader, writer = os.pipe()
+    os.write(writer, b"line\n")
+    os.close(writer)
+    pump = LogPump(loop, scratch, [reader], None, has_terminal=False)
+    monkeypatch.setattr(pump, "_write", lambda *_, **__: os.read(reader, 100))
+    pump.finish()
+    assert not pump.descriptors
+    loop.close()
+    for fd in scratch:
+        os.close(fd)

@@ -12,6 +12,8 @@ from pathlib import Path
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.files import OWN_NAME_ADDRESS
 from orch_kernel.descriptors import pidfd_getfd, pidfd_open
+from orch_kernel.mounts import RESOLVE_NO_SYMLINKS
+from orch_kernel.untrusted_files import read_from_container
 from orch_model.services.pods import partner_of
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
@@ -30,7 +32,7 @@ def join_partner(task: Task, owner: Task, directory: Path, partner_pid: int) -> 
     Its own host name resolves to the addresses of `owner`, the task that has the pod's network.
 
     Raises:
-        TaskFailure: the partner's files are missing or are not regular files, or a tunnel cannot be kept.
+        TaskFailure: the partner's files cannot be read, or a tunnel cannot be kept.
     """
     addresses = [address.partition("/")[0] for each in owner.networks for address in each.addresses]
     own_name = (directory / "hostname").read_bytes()
@@ -38,14 +40,9 @@ def join_partner(task: Task, owner: Task, directory: Path, partner_pid: int) -> 
     for name, suffix in (("resolv.conf", b""), ("hosts", own_entry)):
         what = f"cannot read /etc/{name} of {partner_of(task.spec)}"
         try:
-            with ExitStack() as stack:  # The partner controls these paths, so follow no link and open no device.
-                etc = os.open(f"/proc/{partner_pid}/root/etc", os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
-                stack.callback(os.close, etc)
-                stack.callback(os.close, found := os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=etc))
-                if not stat.S_ISREG(os.fstat(found).st_mode):
-                    raise TaskFailure(f"{what}: it is not a regular file", types.FAILURE_REASON_NETWORK)
-                with Path(f"/proc/self/fd/{found}").open("rb") as file:
-                    content = file.read(COPIED_FILES_BYTES // 4)
+            content = read_from_container(
+                partner_pid, f"/etc/{name}", COPIED_FILES_BYTES // 4, resolve=RESOLVE_NO_SYMLINKS
+            )
         except OSError as error:
             _namespace_of(task, partner_pid)  # The files go when the partner exits.
             raise TaskFailure(f"{what}: {error.strerror}", types.FAILURE_REASON_NETWORK) from error

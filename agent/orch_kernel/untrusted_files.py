@@ -1,0 +1,82 @@
+"""Opens the files that a container can create or replace.
+
+A plain open(2) waits for the other end of a FIFO, waits 45 s for the holder of a lease, and runs the driver of a device
+that the container itself may not use. These functions check the type through an O_PATH descriptor, which does none of
+that, and then open the file without blocking. They raise OSError, with the reason in `strerror`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+
+from orch_kernel import KernelError
+from orch_kernel.mounts import open_in_root
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_FLAGS = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+# The first attempt asks the holder to give up its lease. A file server does that at once.
+_LEASE_ATTEMPTS, _LEASE_PAUSE_S = 10, 0.02
+
+
+def reopen(found: int, name: str, flags: int = os.O_RDONLY) -> int:
+    """Opens the regular file behind an O_PATH descriptor. `name` is for errors. It needs the host's /proc."""
+    _require_regular(found, name)
+    return _despite_lease(lambda: os.open(f"/proc/self/fd/{found}", flags | _FLAGS), name)
+
+
+def open_confined(root: int, path: str, *, resolve: int = 0) -> int:
+    """Opens a regular file inside `root` for reading, in a process that does not have the host's /proc.
+
+    It looks the path up twice, so a device that is swapped in between is opened before it is refused. Where a
+    container can do that, device rules or `nodev` mounts must confine the caller. `resolve` is for `open_in_root`.
+    """
+    os.close(_open_regular(root, path, os.O_PATH, resolve))
+    return _despite_lease(lambda: _open_regular(root, path, os.O_RDONLY | _FLAGS, resolve), path)
+
+
+def read_from_container(pid: int, path: str, max_bytes: int, *, resolve: int = 0) -> bytes:
+    """Returns the start of a regular file inside the root of a process. `resolve` is for `open_in_root`."""
+    root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_CLOEXEC)
+    try:
+        found = _open_regular(root, path, os.O_PATH, resolve)
+    finally:
+        os.close(root)
+    try:
+        with open(reopen(found, path), "rb", buffering=0) as file:
+            # A link may lead into procfs, which shows the caller more than the container. Its files have no size.
+            return file.read(min(os.fstat(found).st_size, max_bytes)) or b""
+    finally:
+        os.close(found)
+
+
+def _open_regular(root: int, path: str, flags: int, resolve: int) -> int:
+    try:
+        fd = open_in_root(root, path, flags, resolve=resolve)
+    except KernelError as error:
+        raise OSError(error.number, os.strerror(error.number), path) from error
+    try:
+        _require_regular(fd, path)
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+def _require_regular(fd: int, name: str) -> None:
+    if not stat.S_ISREG(os.fstat(fd).st_mode):
+        raise OSError(errno.EINVAL, "it is not a regular file", name)
+
+
+def _despite_lease(open_file: Callable[[], int], name: str) -> int:
+    for _ in range(_LEASE_ATTEMPTS):
+        try:
+            return open_file()
+        except BlockingIOError:
+            time.sleep(_LEASE_PAUSE_S)
+    raise BlockingIOError(errno.EAGAIN, "a program holds a lease on the file; stop it, or try again in a minute", name)
