@@ -9,6 +9,7 @@ from typing import Final, TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
 
 from orch_proto import defaults
+from orch_proto.objects_pb2 import Task
 
 _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
@@ -23,9 +24,9 @@ async def run_for_client(client: str, function: Callable[[], _T]) -> _T:
     return await asyncio.get_running_loop().run_in_executor(pool, lambda _pool: function(), pool)
 
 
-async def run_for_stack(stack: str, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
-    """Runs a function on files that a stack's containers control. They decide how long it takes.
+async def run_for_stack(task: Task, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
+    """Runs a function on files that a task's container controls. It decides how long it takes.
 
-    A service or a container outside any stack counts as a stack of its own.
+    A team's stacks count as one. Any other service or container outside a stack counts as a stack of its own.
     """
-    return await run_for_client(f"stack {stack}", lambda: function(*arguments))
+    return await run_for_client(f"stack {task.team or task.stack_id or task.service_id}", lambda: function(*arguments))

@@ -315,7 +315,7 @@ class TaskController:
         self._pod.started()
         if (partner := self._pod.partner) is not None:
             directory = self._context.records.directory(self.task.id)
-            await run_for_stack(self.task.owner_name, join_partner, self.task, self.pod_owner, directory, partner.pid)
+            await run_for_stack(self.task, join_partner, self.task, self.pod_owner, directory, partner.pid)
             if self._pod.must_stop:
                 raise TaskFailure("cannot start: its partner is stopping", types.FAILURE_REASON_START)
         try:

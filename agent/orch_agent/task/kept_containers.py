@@ -11,10 +11,11 @@ import json
 import threading
 from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from orch_agent.client_threads import run_for_stack
+from orch_agent.client_threads import run_for_client
 from orch_agent.faults import FaultBoundary
 from orch_agent.task.open_layers import OpenLayers
 from orch_support.cancellation import TaskGroup
@@ -117,7 +118,7 @@ class KeptContainers:
         await self.open_layers.wait(key)
         with FaultBoundary(key):
             kept = self.records[key] = replace(self.records[key], volumes=[])
-            await run_for_stack(kept.name, delete, key, kept)
+            await run_for_client(f"container {kept.name}", partial(delete, key, kept))
             del self.records[key]
             await asyncio.to_thread(self._flush, key)  # last, so that an interrupted removal is repeated
         self.release(key, "")

@@ -176,9 +176,7 @@ class TaskPreparer:
                 await self._keep(task, image)
             mounted = await self._mount_images(task) | await self._mount_volumes(task, image)
             mounted |= await self._mount_layer(task)
-            prepared_files = await run_for_stack(
-                task.owner_name, self._prepare_files, task, image, dependencies, mounted
-            )
+            prepared_files = await run_for_stack(task, self._prepare_files, task, image, dependencies, mounted)
             self._sockets.open(task)
             netns_path = await attaching
         except BaseException:
@@ -206,7 +204,7 @@ class TaskPreparer:
         """Removes the task's secret files and mounts. Its log and record stay, as do a standalone container's files."""
         try:
             self._sockets.close(task.id)
-            await run_for_stack(task.owner_name, self._release_files, task)
+            await run_for_stack(task, self._release_files, task)
             if task.spec.container.mounts or task.spec.container.storage_size_bytes:
                 await self._mount_points.release(lambda task_id: task_id == task.id)
         finally:

@@ -47,6 +47,6 @@ def _due(limits: Mapping[TaskController, LayerLimit]) -> list[TaskController]:
 
 async def _check(controller: TaskController, limit: LayerLimit) -> None:
     with FaultBoundary(controller.task.id):
-        if violation := await run_for_stack(controller.task.owner_name, limit.violation):
+        if violation := await run_for_stack(controller.task, limit.violation):
             message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"
             await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))

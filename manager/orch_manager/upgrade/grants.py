@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from orch_manager.state.task_states import ASSIGNED
@@ -34,7 +34,7 @@ def drop_grants(transaction: Transaction) -> bool:
     return True
 
 
-def _written_together(reader: StoreReader) -> Iterator[list[Service | Task | Stack]]:
+def _written_together(reader: StoreReader) -> Iterator[Sequence[Service | Task | Stack]]:
     for service in reader.all(Service):
         # A job replaces a waiting task whose spec differs from its own.
         waiting = (task for task in reader.find(Task, service_id=service.id) if task.status.state < ASSIGNED)

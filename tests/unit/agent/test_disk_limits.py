@@ -64,7 +64,7 @@ def test_a_slow_layer_does_not_suspend_other_limits(tmp_path: Path, monkeypatch:
     async def first_killed(snapshots: Snapshots) -> str:
         killed: asyncio.Queue[str] = asyncio.Queue()
         controllers: Any = {name: RunningTask(name, killed) for name in (*map(str, range(40)), "large")}
-        controllers["large"].task.owner_name = "other"
+        controllers["large"].task.stack_id = "other"
         for name in controllers:
             snapshots.prepare(name)
         monitor = asyncio.create_task(disk_limits.enforce_disk_limits(controllers, snapshots))
