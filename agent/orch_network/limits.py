@@ -51,7 +51,7 @@ POOL_NETWORKS: Final = 2
 DNS_ADDRESS: Final = "127.0.0.11"
 #: Short, because task addresses change often and a lookup takes only 20 microseconds.
 DNS_TTL_S: Final = 5
-#: The maximum number of forwarded queries in flight across all tasks.
+#: The maximum number of forwarded queries in flight across all tasks. `dns.shares` divides it, like `DNS_MAX_TCP`.
 DNS_MAX_IN_FLIGHT: Final = 1024
 #: Prevents one task from exhausting the shared limit.
 DNS_MAX_IN_FLIGHT_PER_TASK: Final = 256

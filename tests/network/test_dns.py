@@ -8,6 +8,7 @@ import select
 import socket
 import struct
 import threading
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -277,6 +278,46 @@ def test_forwarded_queries_are_limited_per_task(upstream: UpstreamServer, net: N
         upstream.mode = "answer"
         assert addresses(resolve(other, "example.com")) == ["198.51.100.7"]
     assert net.stats()["dns_queries"]["overload"] == 1
+
+
+@pytest.mark.parametrize(("greedy", "modest"), [("a", "b"), ("", "b"), ("", "")])
+def test_each_stack_keeps_a_share(upstream: UpstreamServer, net: NetworkClient, greedy: str, modest: str) -> None:
+    """Other tasks, with or without a stack, use up the node's TCP connections and its forwarded queries."""
+    net.network_set(FRONT)
+    net.services_set(FRONT.id, [WEB])
+    asker = net.attach(replace(task("asker", "10.0.1.5"), stack_id=modest))
+    count = limits.DNS_MAX_TCP // limits.DNS_MAX_TCP_PER_TASK
+    tasks = [task(f"t{number}", f"10.0.1.{100 + number}") for number in range(count)]
+    paths = [net.attach(replace(each, stack_id=greedy, resolvers=("127.0.0.5",))) for each in tasks]
+    with ExitStack() as sockets:
+        for path in paths:
+            for _ in range(limits.DNS_MAX_TCP_PER_TASK):
+                sockets.enter_context(in_network_namespace(path, socket.create_connection, ("127.0.0.11", 53)))
+        silent = [sockets.enter_context(udp_socket(path)) for path in paths]
+        for server in silent:
+            server.bind(("127.0.0.5", 53))
+
+        def fill() -> bool:
+            for client in silent * 70:
+                client.sendto(b"\0\1" + _EXAMPLE, ("127.0.0.11", 53))
+            return "overload" in net.stats()["dns_queries"]
+
+        until(fill)
+        assert addresses(resolve(asker, "example.com")) == ["198.51.100.7"]
+        assert addresses(resolve(asker, "web", tcp=True)) == ["10.0.1.2"]
+        assert net.stats()["dns_tcp_connections"] <= limits.DNS_MAX_TCP
+    until(lambda: net.stats()["dns_tcp_connections"] == 0)
+    assert upstream.seen == ["example.com."]
+
+
+def test_queries_over_tcp_may_be_split_or_pipelined(path: str) -> None:
+    """An empty message between them is skipped."""
+    frame = (2 + len(_EXAMPLE)).to_bytes(2, "big") + b"\0\1" + _EXAMPLE
+    client = in_network_namespace(path, socket.create_connection, ("127.0.0.11", 53), 20)
+    with client, client.makefile("rb") as answers:
+        for part in (frame + b"\0\0" + frame[:1], frame[1:] + frame[:9], frame[9:]):
+            client.sendall(part)
+            assert answers.read(int.from_bytes(answers.read(2), "big"))[3] & 15 == SERVFAIL
 
 
 def test_a_name_that_a_task_may_get_is_not_cached_as_missing(upstream: UpstreamServer, path: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,13 +20,14 @@ from orch_network.datapath.task_namespace import ResolverSockets
 from orch_network.dns import message, zone
 from orch_network.dns.cache import DnsCache
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
+from orch_network.dns.shares import Asker, FairShares
 from orch_network.dns.upstream import Upstream, UpstreamServers
 
-#: The maximum number of queries read from one task before other tasks are served.
+#: Once a stack has had this many datagrams read in a turn of the loop, each of its other tasks gets only one.
 _UDP_BURST = 32
 _QUERY_BYTES = 65_535
-#: The limit on pipelined query data per connection.
-_TCP_BUFFERED_BYTES = 8 * 1024
+#: The largest query over TCP.
+_TCP_QUERY_BYTES = 8 * 1024
 
 
 @dataclass(slots=True)
@@ -47,6 +49,11 @@ class DnsView:
     def __post_init__(self) -> None:
         self.cache = DnsCache(self.zones)
 
+    @property
+    def asker(self) -> Asker:
+        """Whose share of the node's limits the task uses."""
+        return Asker(self.stack_id, self.task_id)
+
 
 @dataclass(slots=True, eq=False)
 class _TaskState:
@@ -66,7 +73,8 @@ class DnsServer:
         self._rotation = 0
         self._buffer = bytearray(_QUERY_BYTES)
         self._view = memoryview(self._buffer)
-        self.tcp_connections = 0
+        self._reads_in_turn: Counter[str] = Counter()
+        self.tcp_connections = FairShares(limits.DNS_MAX_TCP, limits.DNS_MAX_TCP_PER_TASK)
 
     def serve(self, view: DnsView, sockets: ResolverSockets) -> None:
         """Starts serving a task and takes ownership of its sockets."""
@@ -93,8 +101,11 @@ class DnsServer:
 
     # ---- UDP -------------------------------------------------------------------------------------------------------
     def _on_udp(self, served: _TaskState) -> None:
-        udp = served.sockets.udp
-        for _ in range(_UDP_BURST):
+        udp, stack_id = served.sockets.udp, served.view.stack_id
+        if not self._reads_in_turn:
+            self._loop.soon(self._reads_in_turn.clear)
+        for _ in range(max(1, _UDP_BURST - self._reads_in_turn[stack_id])):
+            self._reads_in_turn[stack_id] += 1
             try:
                 size, client = udp.recvfrom_into(self._buffer)
             except BlockingIOError:
@@ -125,8 +136,7 @@ class DnsServer:
             client, _ = served.sockets.tcp.accept()
         except OSError:
             return
-        full = len(served.connections) >= limits.DNS_MAX_TCP_PER_TASK or self.tcp_connections >= limits.DNS_MAX_TCP
-        if full:
+        if not self.tcp_connections.make_room(served.view.asker):
             self._counters.dns("overload")
             client.close()
             return
@@ -162,7 +172,7 @@ class DnsServer:
             send(response or message.build_answer(query, message.SERVFAIL, limit_bytes=limit))
 
         if view.may_forward or view.own_servers:
-            self._upstream.forward(view.task_id, self._servers_of(view), query, data, reply, over_tcp=over_tcp)
+            self._upstream.forward(view.asker, self._servers_of(view), query, data, reply, over_tcp=over_tcp)
         else:
             self._counters.dns("not_forwarded")
             send(message.build_answer(query, message.NXDOMAIN, limit_bytes=limit))
@@ -247,7 +257,7 @@ class _TcpConnection:
         self._received = bytearray()
         self._closed = False
         served.connections.add(self)
-        resolver.tcp_connections += 1
+        resolver.tcp_connections.take(served.view.asker, self.close)
         loop.watch(client.fileno(), self._on_ready)
         self._last_read_at = time.monotonic()
         self._timer: Timer = loop.after(limits.DNS_TCP_IDLE_S, self._close_if_idle)
@@ -259,7 +269,7 @@ class _TcpConnection:
         self._closed = True
         self._timer.cancel()
         self._served.connections.discard(self)
-        self._resolver.tcp_connections -= 1
+        self._resolver.tcp_connections.release(self._served.view.asker, self.close)
         self._loop.forget(self._socket.fileno())
         self._socket.close()
 
@@ -270,9 +280,15 @@ class _TcpConnection:
         else:
             self.close()
 
+    def _missing_bytes(self) -> int:
+        """Returns how much is missing of the next query's length, or else of that query."""
+        length = int.from_bytes(self._received[:2], "big") if len(self._received) >= 2 else 0
+        return 2 + length - len(self._received)
+
     def _on_ready(self, _events: int) -> None:
+        """Reads at most one query, so that a long pipeline does not hold up other clients."""
         try:
-            chunk = self._socket.recv(_TCP_BUFFERED_BYTES)
+            chunk = self._socket.recv(self._missing_bytes())
         except BlockingIOError:
             return
         except OSError:
@@ -283,15 +299,12 @@ class _TcpConnection:
             return
         self._last_read_at = time.monotonic()
         self._received += chunk
-        while len(self._received) >= 2 and not self._closed:
-            length = int.from_bytes(self._received[:2], "big")
-            if length > _TCP_BUFFERED_BYTES:
-                self.close()
-                return
-            if len(self._received) < 2 + length:
-                return
-            data = bytes(self._received[2 : 2 + length])
-            del self._received[: 2 + length]
+        missing = self._missing_bytes()
+        if missing > _TCP_QUERY_BYTES:
+            self.close()
+        elif not missing:
+            data = bytes(self._received[2:])
+            self._received.clear()
             self._resolver.answer(self._served.view, data, self._send, over_tcp=True)
 
     def _send(self, response: bytes) -> None:

@@ -21,6 +21,7 @@ from orch_network import limits
 from orch_network.addresses import parse_address
 from orch_network.dns import message
 from orch_network.dns.message import Query
+from orch_network.dns.shares import Asker, FairShares
 from orch_network.errors import InvalidRequest
 
 #: Called once with the response (carrying the client's ID) or None, and the outcome label for the counter.
@@ -60,8 +61,7 @@ class Upstream:
         self._port = port
         self._stamp: tuple[int, int] | None = None
         self._servers: tuple[str, ...] = ()
-        self._in_flight: dict[str, int] = {}
-        self._total = 0
+        self._in_flight = FairShares(limits.DNS_MAX_IN_FLIGHT, limits.DNS_MAX_IN_FLIGHT_PER_TASK)
         self._reread_at_s = 0.0
 
     @property
@@ -81,34 +81,24 @@ class Upstream:
             self._servers, self._stamp = (), None
         return self._servers
 
-    @property
-    def in_flight(self) -> int:
-        """The number of queries that are waiting for a response."""
-        return self._total
-
     def forward(
-        self, task_id: str, servers: UpstreamServers, query: Query, data: bytes, reply: Reply, *, over_tcp: bool
+        self, asker: Asker, servers: UpstreamServers, query: Query, data: bytes, reply: Reply, *, over_tcp: bool
     ) -> None:
         """Forwards a query. ``reply`` is called immediately if there are no servers or too many queries in flight."""
         if not servers.addresses:
             reply(None, "no_upstream")
             return
-        if self._total >= limits.DNS_MAX_IN_FLIGHT or self._in_flight.get(task_id, 0) >= (
-            limits.DNS_MAX_IN_FLIGHT_PER_TASK
-        ):
+        if not self._in_flight.make_room(asker):
             reply(None, "overload")
             return
-        self._total += 1
-        self._in_flight[task_id] = self._in_flight.get(task_id, 0) + 1
 
         def finished(response: bytes | None, outcome: str) -> None:
-            self._total -= 1
-            self._in_flight[task_id] -= 1
-            if not self._in_flight[task_id]:
-                del self._in_flight[task_id]
+            self._in_flight.release(asker, exchange.give_way)
             reply(response, outcome)
 
-        _Exchange(self._loop, servers, self._port, query, data=data, reply=finished, over_tcp=over_tcp).start()
+        exchange = _Exchange(self._loop, servers, self._port, query, data=data, reply=finished, over_tcp=over_tcp)
+        self._in_flight.take(asker, exchange.give_way)
+        exchange.start()
 
 
 @dataclass(slots=True)
@@ -171,7 +161,12 @@ class _Exchange:
                 self._socket.send(self._data)
                 self._loop.watch(self._socket.fileno(), self._on_udp)
         except (OSError, KernelError):
-            self._loop.soon(self.start)
+            self.start()
+
+    def give_way(self) -> None:
+        """Fails the query, because another task needs its place."""
+        self._close()
+        self._reply(None, "overload")
 
     def _close(self) -> None:
         if self._timer is not None:

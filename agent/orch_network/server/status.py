@@ -71,5 +71,5 @@ def _warnings(controller: NetworkController) -> list[tuple[str, str]]:
 def stats(controller: NetworkController) -> dict[str, object]:
     """Returns the counters since startup and the number of open DNS connections."""
     values: dict[str, object] = asdict(controller.counters)
-    values["dns_tcp_connections"] = controller.resolver.tcp_connections
+    values["dns_tcp_connections"] = controller.resolver.tcp_connections.used
     return values
