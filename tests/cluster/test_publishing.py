@@ -103,9 +103,9 @@ def test_a_port_that_is_taken_is_refused(published: tuple[Playground, str]) -> N
         refused = playground.deploy("more", text % port, ok=False)
         assert refused.status == 1
         assert f"port {port}/tcp is published by service {owner}" in refused.stderr
-    with on_node(playground.node_layout(2), lambda: socket.create_server(("", 8100))):
+    with on_node(playground.node_layout(1), lambda: socket.create_server(("", 8100))):
         refused = playground.deploy("more", text % 8100, ok=False)
     assert refused.status == 1
-    program = rf"port 8100/tcp is taken by .+ \(pid {os.getpid()}\) on node {playground.node_layout(2).hostname}"
+    program = rf"port 8100/tcp is taken by .+ \(pid {os.getpid()}\) on node {playground.node_layout(1).hostname}"
     assert re.search(program, refused.stderr), refused.stderr
     assert "more" not in playground.orch("stack", "ls").stdout

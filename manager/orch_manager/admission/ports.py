@@ -17,12 +17,14 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
 from orch_proto.objects_pb2 import Cluster, Node, Service
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PORT_PROTOCOL_UDP, PortConfig, PublishMode
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import FailedPrecondition
 
 ROUTE_PORTS: Final = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
+#: A node chooses the text that describes a program.
+_HOLDER_LENGTH: Final = 64
 
 
 class PortCheck:
@@ -135,20 +137,25 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
         what: the first part of error messages.
 
     Returns:
-        Warnings about ports bound to addresses that no node currently has.
+        Warnings about addresses that no node currently has, and ingress ports that some nodes cannot open.
 
     Raises:
-        FailedPrecondition: a program uses an ingress port on any node, or a host-mode port on every node.
+        FailedPrecondition: a program uses an ingress port on a manager, or any port on every node.
     """
     if not desired:
         return []
-    responses = await try_ports(calls, calls.ready_nodes(), [port for _, port in desired])
+    nodes = calls.ready_nodes()
+    responses = await try_ports(calls, nodes, [port for _, port in desired])
     warnings = []
     for number, (service, port) in enumerate(desired):
         name = _describe(port)
-        if reason := blocking_programs(responses, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
-            advice = "publish another port, or stop that program"
-            raise FailedPrecondition(what, f"service {service}: port {name} is taken by {reason}", advice)
+        is_ingress = port.mode != PublishMode.PUBLISH_MODE_HOST
+        if programs := describe_programs(responses, number):
+            reason = f"service {service}: port {name} is taken by {programs}"
+            if is_blocked(responses, number, needed_on=nodes if is_ingress else ()):
+                raise FailedPrecondition(what, reason, "publish another port, or stop that program")
+            if is_ingress:
+                warnings.append(f"{reason}; it is not published there until that program stops")
         if responses and all(answer.result.ports_try.trials[number].lacks_address for answer in responses):
             warnings.append(
                 f"service {service}: no node has {port.host_ip}, the address that port {name} is published on"
@@ -162,13 +169,25 @@ async def try_ports(calls: NodeCallClient, nodes: Sequence[Node], ports: Sequenc
     return [answer for answer in responses if len(answer.result.ports_try.trials) == len(ports)]
 
 
-def blocking_programs(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
-    """Describes the programs that block a port, if any. With `everywhere`, one free node is enough."""
+def is_blocked(answers: Sequence[NodeResponse], number: int, *, needed_on: Iterable[Node]) -> bool:
+    """Returns whether programs have a port on all nodes that have answered, or on a manager that needs it.
+
+    A worker speaks only for itself. Otherwise a compromised one could refuse every port for the whole cluster.
+    """
+    trials = {answer.node_id: answer.result.ports_try.trials[number] for answer in answers}
+    if trials and all(trial.holder for trial in trials.values()):
+        return True
+    # An address that no node has may arrive at any of them.
+    concerned = {node_id: trial for node_id, trial in trials.items() if not trial.lacks_address} or trials
+    managers = {node.id for node in needed_on if node.role == NODE_ROLE_MANAGER}
+    return any(trial.holder for node_id, trial in concerned.items() if node_id in managers)
+
+
+def describe_programs(answers: Sequence[NodeResponse], number: int) -> str:
+    """Describes the programs that have a port, if any."""
     holders = [
-        f"{trial.holder} on node {answer.node_hostname}"
+        f"{trial.holder[:_HOLDER_LENGTH]} on node {answer.node_hostname}"
         for answer in answers
         if (trial := answer.result.ports_try.trials[number]).holder
     ]
-    if not holders or (everywhere and len(holders) < len(answers)):
-        return ""
     return ", ".join(holders[:3]) + (f" and {len(holders) - 3} more" if len(holders) > 3 else "")

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from orch_manager.admission.ports import ROUTE_PORTS, blocking_programs, has_routes, is_route_port, new_ports, try_ports
+from orch_manager.admission.ports import (
+    ROUTE_PORTS,
+    describe_programs,
+    has_routes,
+    is_blocked,
+    is_route_port,
+    new_ports,
+    try_ports,
+)
 from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state import task_states
@@ -76,13 +84,18 @@ def _node_warnings(nodes: Sequence[Node], what: str) -> list[str]:
 async def check_proxy_ports(
     reader: StoreReader, calls: NodeCallClient, specs: Iterable[ServiceSpec], what: str
 ) -> None:
-    """Refuses the cluster's first routes if a program holds port 80 or 443 on an ingress node."""
+    """Refuses the first routes if a program holds port 80 or 443 on all ingress nodes or a manager among them.
+
+    A worker also reports such a program in its description, so `check_route_nodes` warns about it.
+    """
     if not any(spec.endpoint.routes for spec in specs) or has_routes(reader):
         return
     serving = {node.id for node in ingress_nodes(reader)}
     ports = [PortConfig(published_port=port, protocol=PORT_PROTOCOL_TCP) for port in ROUTE_PORTS]
-    answers = await try_ports(calls, [node for node in calls.ready_nodes() if node.id in serving], ports)
+    nodes = [node for node in calls.ready_nodes() if node.id in serving]
+    answers = await try_ports(calls, nodes, ports)
     for number, port in enumerate(ROUTE_PORTS):
-        if holders := blocking_programs(answers, number, everywhere=False):
+        if is_blocked(answers, number, needed_on=nodes):
+            holders = describe_programs(answers, number)
             advice = "stop that program, or leave its node out: orch cluster update --ingress-constraint"
             raise FailedPrecondition(what, f"routes need port {port}/tcp, which is taken by {holders}", advice)

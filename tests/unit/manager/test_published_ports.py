@@ -12,22 +12,24 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult, PortsTryResult, PortTrial
 from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PUBLISH_MODE_INGRESS, PortConfig, PublishMode
 from orch_rpc.errors import FailedPrecondition
 
 
 class Nodes:
-    """Fake ready nodes, each with its result for a port check or None for no response."""
+    """Fake ready nodes, each with its result for a port check or None for no response. Only b is a manager."""
 
     def __init__(self, trials: dict[str, PortTrial | None]) -> None:
         self._trials = trials
 
     def ready_nodes(self) -> list[Node]:
-        return [Node(id=name) for name in self._trials]
+        return [Node(id=name, role=NODE_ROLE_MANAGER if name == "b" else NODE_ROLE_WORKER) for name in self._trials]
 
     async def call_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
         return [
             NodeResponse(
+                node_id=node.id,
                 node_hostname=node.id,
                 result=NodeCallResult(ports_try=PortsTryResult(trials=[trial]))
                 if (trial := self._trials[node.id]) is not None
@@ -45,7 +47,7 @@ def query(mode: PublishMode.ValueType, **trials: PortTrial | None) -> list[str]:
 
 
 def test_port_used_by_host_program_is_rejected() -> None:
-    """An ingress port must be free on all nodes, a host-mode port on one. The error names program and node."""
+    """An ingress port must be free on all managers, a host-mode port on one. The error names program and node."""
     free, taken = PortTrial(), PortTrial(holder="sshd (pid 1)")
     with pytest.raises(FailedPrecondition, match=r"port 22/tcp is taken by sshd \(pid 1\) on node b") as caught:
         query(PUBLISH_MODE_INGRESS, a=free, b=taken)
@@ -62,3 +64,20 @@ def test_missing_host_address_is_a_warning() -> None:
     assert query(PUBLISH_MODE_INGRESS, a=missing, b=PortTrial()) == []
     (warning,) = query(PUBLISH_MODE_INGRESS, a=missing, b=missing)
     assert "no node has 192.0.2.1" in warning
+
+
+def test_a_worker_cannot_block_a_port_for_the_cluster() -> None:
+    """Its claim is a short warning, even if it says that it alone has the address."""
+    for manager in (PortTrial(), PortTrial(lacks_address=True)):
+        (warning,) = query(PUBLISH_MODE_INGRESS, a=PortTrial(holder="x" * 100_000), b=manager)
+        assert "on node a" in warning
+        assert len(warning) < 1000
+
+
+def test_program_on_a_node_without_the_address() -> None:
+    """It blocks the port unless the address is another node's."""
+    taken = PortTrial(holder="sshd (pid 1)", lacks_address=True)
+    with pytest.raises(FailedPrecondition, match="sshd"):
+        query(PUBLISH_MODE_INGRESS, a=PortTrial(lacks_address=True), b=taken)
+    (warning,) = query(PUBLISH_MODE_INGRESS, a=PortTrial(), b=taken)
+    assert "sshd" in warning
