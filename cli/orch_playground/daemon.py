@@ -11,7 +11,7 @@ from collections import deque
 from typing import Final
 
 from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
-from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE, ACME_OFF
+from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE, ACME_OFF, LOCAL_CLIENTS_VARIABLE
 from orch_playground import etcd, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
@@ -45,6 +45,7 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
         *(etcd.command(playground.layout, node) if node.is_etcd else _orchd_command(playground, node)),
     ]
     environment = {**os.environ, ACME_DIRECTORY_VARIABLE: ACME_OFF}  # also for a cluster that is created later
+    environment.setdefault(LOCAL_CLIENTS_VARIABLE, str(playground.layout.gateway))
     with node.log_file.open("ab") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment, start_new_session=True

@@ -16,6 +16,8 @@ from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 ACME_OFF: Final = "off"
 #: In a manager's environment, it replaces the default directory.
 ACME_DIRECTORY_VARIABLE: Final = "ORCH_ACME_DIRECTORY"
+#: Sets orchd's --local-clients. A playground names its host there.
+LOCAL_CLIENTS_VARIABLE: Final = "ORCHD_LOCAL_CLIENTS"
 
 
 def _is_certificate_bundle(pem: bytes) -> bool:

@@ -164,7 +164,9 @@ class Agent:
             HaproxyProcess(
                 options.ingress_dir,
                 lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
-                HaproxyOptions(find=refuse_rootless if is_rootless else find_haproxy),
+                HaproxyOptions(
+                    find=refuse_rootless if is_rootless else find_haproxy, local_clients=options.local_clients
+                ),
             ),
             self._assigned_objects,
             self._network.routes,

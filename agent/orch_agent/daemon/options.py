@@ -9,6 +9,7 @@ import socket
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
 from orch_model.access import privileges
+from orch_model.cluster_settings import LOCAL_CLIENTS_VARIABLE
 from orch_model.compatibility import USERNS_POLICY
 from orch_model.generic_resources import parse_offers
 from orch_network.protocol import ForwardingMode
@@ -64,6 +66,7 @@ class DaemonOptions:
     docker_tls: Address | None = None
     docker_tls_names: tuple[str, ...] = ()
     forwarding: ForwardingMode = ForwardingMode.AUTO
+    local_clients: tuple[str, ...] = ()
     page: PageOptions = field(default_factory=PageOptions)
 
     @property
@@ -106,6 +109,16 @@ def _forwarding_mode(text: str) -> ForwardingMode:
         return ForwardingMode(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{text!r} is not valid; use one of {', '.join(ForwardingMode)}") from error
+
+
+def _subnets(text: str) -> tuple[str, ...]:
+    error = argparse.ArgumentTypeError(f"{text!r} is not valid; list addresses or subnets, as in 192.0.2.7,fd00::/64")
+    if "%" in text:  # HAProxy does not know IPv6 zones
+        raise error
+    try:
+        return tuple(str(ip_network(each, strict=False)) for each in text.replace(",", " ").split())
+    except ValueError as cause:
+        raise error from cause
 
 
 def _listen_address(text: str, default_port: int = defaults.DOCKER_TLS_PORT) -> Address:
@@ -264,6 +277,13 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         metavar="MODE",
         help="whose packets the host forwards: orch's 'own', or 'all' on a router; the default, 'auto', means 'own' "
         f"if orch has turned forwarding on; also set by {FORWARDING_VARIABLE}",
+    )
+    parser.add_argument(
+        "--local-clients",
+        type=_subnets,
+        default=os.environ.get(LOCAL_CLIENTS_VARIABLE, ""),
+        metavar="CIDR,CIDR",
+        help=f"further clients that may use routes in .localhost and .internal; also set by {LOCAL_CLIENTS_VARIABLE}",
     )
     _add_docker_options(parser)
     _add_page_options(parser)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Iterable, Mapping
+from ipaddress import ip_network
 from typing import Final
 
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
-from orch_proto import defaults
 
 #: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE``. The longest key wins.
 ROUTES_MAP: Final = "routes.map"
@@ -51,6 +51,39 @@ _HOPS: Final = 4
 _FORWARDED: Final = "".join(
     f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if trusted\n" for hop in range(1, _HOPS + 1)
 )
+#: Headers from which frameworks take the client's address, scheme or host. CGI turns "Proxy" into HTTP_PROXY.
+#: Many frameworks do not tell "-" from other punctuation.
+_FORGEABLE_HEADERS: Final = "|".join(
+    pattern.replace("-", "[^a-z0-9]")
+    for pattern in (
+        "(x-)?(original-)?forwarded.*",
+        "(.*-)?(client|real|connecting|originating|remote|user|socket)-?ip(v6)?",
+        "(x-)?remote-addr|x-proxyuser-ip|x-envoy-(external-address|internal)",
+        "cf-(pseudo-ipv4|visitor)|cloudfront-(viewer-address|forwarded-proto)",
+        "x-(url-)?scheme|front-end-https|x-(original-)?host",
+        "proxy",
+    )
+)
+#: Applications behind a CDN rely on these. If a trusted proxy sends one, it gets the address that orch has checked.
+_CDN_HEADERS: Final = ("True-Client-IP", "CF-Connecting-IP", "Fastly-Client-IP")
+_REMOVE_FORGEABLE: Final = "\n  ".join(
+    (
+        *(
+            f"http-request set-var(txn.cdn{number}) bool(1) if from_proxy {{ req.hdr({name}) -m found }}"
+            for number, name in enumerate(_CDN_HEADERS)
+        ),
+        f"http-request del-header '^({_FORGEABLE_HEADERS})$' -m reg",
+        *(
+            f"http-request add-header {name} %[var(txn.client)] if {{ var(txn.cdn{number}) -m found }}"
+            for number, name in enumerate(_CDN_HEADERS)
+        ),
+    )
+)
+_LOOPBACK: Final = ("127.0.0.0/8", "::1")
+#: RFC 1918, RFC 6598 (which VPNs use), RFC 4193 and link-local addresses.
+_PRIVATE: Final = (
+    "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7", "169.254.0.0/16", "fe80::/10",
+)  # fmt: skip
 
 # Holds a request until its backend has a server. It logs at the level "debug", because others also go to stderr.
 # Held requests are released 10 ms apart, because a burst would overflow a small listen queue.
@@ -110,6 +143,7 @@ frontend web from clients
   log ring@{LOG_RING} len 4096 local0 notice
   log-format "access {" ".join(ACCESS_FIELDS.values())}"
   acl trusted var(txn.client),map_ip({TRUSTED_MAP}) -m found
+CLIENT_ACLS
   acl challenge path_reg ^/[.]well-known/acme-challenge/[-_A-Za-z0-9]{{22,128}}$
 
   # Counts each client's connections and open requests.
@@ -123,6 +157,7 @@ frontend web from clients
 
   http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
   http-request set-var(txn.client) src
+  http-request set-var(txn.from_proxy) bool(1) if trusted
   http-request set-var(txn.proto) str(http)
   http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" }}
   http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
@@ -135,6 +170,15 @@ if {{ sc1_conn_cur gt CROWD }}
 unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:),lower,rtrim(.)
   http-request set-var(txn.path) path
+
+  # Any client can send these names, although no public DNS has them.
+  acl for_localhost var(txn.host) -m reg (^|[.])localhost$
+  http-request return status 403 content-type text/plain \
+string "names in .localhost answer only the node itself; use another name, or set orchd's --local-clients\n" \
+if for_localhost !local_source || for_localhost !local_client
+  http-request return status 403 content-type text/plain \
+string "names in .internal answer only private addresses; use another name, or set orchd's --local-clients\n" \
+if {{ var(txn.host) -m reg (^|[.])internal$ }} !local_client !private_client
 
   http-request set-var(txn.key) var(txn.host)
   http-request set-var(txn.key) var(txn.host),regsub(^[^.]+,*) unless {{ var(txn.host),map({HOSTS_MAP}) -m found }}
@@ -175,6 +219,7 @@ defaults route
   srvtcpka-cnt 3
   http-error status 503 content-type text/plain string "the service is not available; try again later\n" \
 hdr Retry-After 5 hdr Cache-Control no-store
+  acl from_proxy var(txn.from_proxy) -m found
   acl redirects var(txn.route),field(3,:) -m len 1:
   acl strips var(txn.route),field(4,:) -m len 1:
   http-request redirect prefix https://%[var(txn.host)] code 308 if !redirects {{ var(txn.proto) -m str http }}
@@ -186,9 +231,7 @@ hdr Retry-After 5 hdr Cache-Control no-store
   http-request allow if {{ var(txn.is_passed_on) -m found }}
   http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips
   http-request redirect prefix https://%[var(txn.route),field(3,:)] code 308 if redirects
-  http-request del-header Forwarded
-  # Many frameworks do not tell "-" from other punctuation.
-  http-request del-header '^x[^a-z0-9](forwarded|real[^a-z0-9]ip$)' -m reg
+  {_REMOVE_FORGEABLE}
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
   http-request del-header Connection if {{ req.hdr(connection) -i -m beg x- }}
   http-request del-header Upgrade if {{ req.hdr(upgrade) -i -m beg h2 }}
@@ -205,9 +248,22 @@ if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-st
 """.replace("\\\n", "")
 
 
-def fixed_files(hold_ms: int = defaults.ROUTE_HOLD_MS, crowd: int = defaults.PROXY_CROWD) -> dict[str, str]:
+def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
+    """Writes IPv4 subnets in their mapped form. Otherwise HAProxy would also match 6to4 addresses against them."""
+    return [
+        f"  acl {name} {sample} -m ip "
+        + (str(subnet) if subnet.version == 6 else f"::ffff:{subnet.network_address}/{96 + subnet.prefixlen}")
+        for subnet in map(ip_network, subnets)
+    ]
+
+
+def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
     """Returns the files that do not depend on the routes, by name."""
     hold, main = _HOLD.replace("HOLD_MS", str(hold_ms)), _MAIN.replace("CROWD", str(crowd))
+    local = (*_LOOPBACK, *local_clients)
+    acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)
+    acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)
+    main = main.replace("CLIENT_ACLS", "\n".join(acls))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
     checksum = zlib.crc32((hold + main).encode())
     return {

@@ -49,6 +49,8 @@ class HaproxyOptions:
     hold_ms: int = defaults.ROUTE_HOLD_MS
     crowd: int = defaults.PROXY_CROWD
     start_ms: int = defaults.PROXY_START_MS
+    #: The subnets that may use names in .localhost and .internal, as the node itself does.
+    local_clients: tuple[str, ...] = ()
     #: Raises `CannotServe` if the node cannot run HAProxy.
     find: Callable[[], Installation] = find_haproxy
 
@@ -108,7 +110,7 @@ class HaproxyProcess:
         self.files = HaproxyFiles(directory)
         self._keep_running = keep_running
         self._options = options
-        self._fixed = config.fixed_files(options.hold_ms, options.crowd)
+        self._fixed = config.fixed_files(options.hold_ms, options.crowd, options.local_clients)
         #: Why this node cannot serve routes, and what to do about it. Empty if it can.
         self.problem = ""
         self._haproxy: Installation | None = None
@@ -140,7 +142,8 @@ class HaproxyProcess:
             if not self.is_enabled and not is_port_free(port):
                 if time.monotonic() - found_at_s >= _PAUSE_S:
                     # The name is empty for a published port, which the managers know about.
-                    holder, found_at_s = find_port_owner("tcp", port) if is_listened_on(port) else "", time.monotonic()
+                    holder = find_port_owner(("", "tcp", port)) if is_listened_on(port) else ""
+                    found_at_s = time.monotonic()
                 self._holders[port] = holder, found_at_s
                 if holder:
                     return f"port {port} is used by {holder}; stop it, or move it to another port"

@@ -52,8 +52,8 @@ async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> l
     ]
     response = await network.call(protocol.OP_PORTS_TRY, {"ports": keys}, retry=True)
     return [
-        calls.PortTrial(port=port, holder=holder or "", lacks_address=holder is None)
-        for (port, _), holder in zip(candidates, response["holders"], strict=True)
+        calls.PortTrial(port=port, holder=holder, lacks_address=lacks)
+        for (port, _), holder, lacks in zip(candidates, response["holders"], response["lacks_address"], strict=True)
     ]
 
 

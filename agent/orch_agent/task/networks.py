@@ -108,7 +108,7 @@ class TaskNetworks:
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
         for trial in trials:
-            if trial.holder:
+            if trial.holder and not trial.lacks_address:
                 reason = f"port {describe(trial.port)} on this node is in use by {trial.holder}"
                 raise TaskFailure(f"{reason}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
 

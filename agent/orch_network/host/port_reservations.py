@@ -2,6 +2,7 @@
 
 NAT redirects a published port even if a program listens on it, so publishing port 22 would lock users out. A port is
 therefore published only after a socket has been bound to it. That socket also keeps other programs off the port.
+It is bound even if the node lacks the address, which may arrive at any time, as in a failover.
 """
 
 # pathlib is avoided to save memory.
@@ -13,14 +14,17 @@ import contextlib
 import errno
 import os
 import socket
+import sys
 from collections.abc import Collection, Iterable
 
-from orch_network.addresses import IPV4, IPV6, Family, format_address
+from orch_network.addresses import IPV4, IPV6, Family, format_address, parse_address
 
 #: (host_ip, protocol, number), as ``PublishedPort.key``.
 PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _LISTENING = "0A"
+_IP_FREEBIND = 15  # linux/in.h; it applies to IPv6 sockets too
+_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 #: These identify the command lines of the proxy, the keeper and orch's HAProxy. Their listeners are not conflicts.
 _OWN_COMMANDS = (b"orch_network.proxy.main", b"orch_agent.ingress.launcher", b"orch-routes.cfg")
 
@@ -45,9 +49,8 @@ class PortReservations:
         try:
             self._sockets[key] = bind_port(key, families)
         except OSError as failure:
-            # Other errors, such as a non-local address or too many open files, are not conflicts.
-            if failure.errno == errno.EADDRINUSE:
-                holder = self.conflicts.get(key) or find_port_owner(key[1], key[2])
+            if _is_in_use(key, failure):
+                holder = self.conflicts.get(key) or find_port_owner(key)
         if holder:
             self.conflicts[key] = holder
         else:
@@ -55,19 +58,13 @@ class PortReservations:
         return not holder
 
     def probe(self, key: PortKey) -> str:
-        """Returns the program that uses a port, or "" if the port is free or already published.
-
-        Raises:
-            OSError: The node does not have the address.
-        """
+        """Returns the program that uses a port, or "" if the port is free or already published."""
         if any(held[1:] == key[1:] for held in self._sockets):
             return ""
         try:
             sockets = bind_port(key, [IPV4])
         except OSError as failure:
-            if failure.errno == errno.EADDRINUSE:
-                return find_port_owner(key[1], key[2])
-            raise
+            return find_port_owner(key) if _is_in_use(key, failure) else ""
         for sock in sockets:
             sock.close()
         return ""
@@ -84,13 +81,28 @@ class PortReservations:
             self.release(key)
 
 
+def _is_in_use(key: PortKey, failure: OSError) -> bool:
+    """A bind that fails for another reason, as on a link-local address, does not show that the port is free."""
+    return failure.errno == errno.EADDRINUSE or any(_sockets_at(key))
+
+
+def lacks_address(host_ip: str) -> bool:
+    """Returns whether a port is published on an address that the node does not have at present."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host_ip else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.bind((host_ip, 0))
+    except OSError:
+        return True
+    return False
+
+
 def bind_port(key: PortKey, families: Collection[Family]) -> list[socket.socket]:
     """Binds a TCP or UDP port on its host address, or on the wildcard address of each family.
 
     Returns no sockets for other protocols.
 
     Raises:
-        OSError: The port is in use (EADDRINUSE), or the node does not have the address (EADDRNOTAVAIL).
+        OSError: The port is in use (EADDRINUSE), or the address cannot be bound.
     """
     host_ip, protocol, number = key
     if protocol not in _KINDS:
@@ -115,23 +127,28 @@ def _bind(sock: socket.socket, host: str, number: int) -> None:
     if sock.type == socket.SOCK_STREAM:
         # Ignore the TIME_WAIT connections of a server that has exited.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
     sock.bind((host, number))
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
 
 
-def find_port_owner(protocol: str, number: int) -> str:
-    """Describes the program that uses a port, as in "nginx (pid 812)". Returns "" if it is part of orch."""
-    inodes = set(_sockets_at(protocol, number))
+def find_port_owner(key: PortKey) -> str:
+    """Describes a program that uses a port, as in "nginx (pid 812)". Returns "" if only parts of orch do."""
+    inodes = set(_sockets_at(key))
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # the process may have exited
-            if not inodes.isdisjoint(_open_files(pid)):
-                return _describe_process(pid)
+            if held := inodes.intersection(_open_files(pid)):
+                if program := _describe_process(pid):
+                    return program
+                inodes -= held
+                if not inodes:
+                    return ""
     return "an unknown program"
 
 
 def is_listened_on(number: int) -> bool:
     """Returns whether any socket listens on a TCP port. One that merely reserves a published port does not."""
-    return any(_sockets_at("tcp", number))
+    return any(_sockets_at(("", "tcp", number)))
 
 
 def _open_files(pid: str) -> Iterable[str]:
@@ -140,8 +157,9 @@ def _open_files(pid: str) -> Iterable[str]:
             yield os.readlink(f"/proc/{pid}/fd/{fd}")
 
 
-def _sockets_at(protocol: str, number: int) -> Iterable[str]:
+def _sockets_at(key: PortKey) -> Iterable[str]:
     """Yields the sockets bound to a port, in the format of the links in /proc/PID/fd."""
+    host_ip, protocol, number = key
     for table in (protocol, f"{protocol}6"):
         try:
             with open(f"/proc/net/{table}", encoding="ascii") as file:
@@ -149,8 +167,22 @@ def _sockets_at(protocol: str, number: int) -> Iterable[str]:
         except OSError:
             continue  # a host without IPv6
         for words in map(str.split, lines):
-            if int(words[1].rpartition(":")[2], 16) == number and (protocol == "udp" or words[3] == _LISTENING):
+            address, _, port = words[1].partition(":")
+            is_bound = int(port, 16) == number and (protocol == "udp" or words[3] == _LISTENING)
+            if is_bound and (not host_ip or _overlaps(_read_address(address), parse_address(host_ip, "host_ip"))):
                 yield f"socket:[{words[9]}]"
+
+
+def _read_address(text: str) -> bytes:
+    """Decodes an address in /proc/net, which consists of 32-bit words in host byte order."""
+    words = (int(text[start : start + 8], 16) for start in range(0, len(text), 8))
+    return b"".join(word.to_bytes(4, sys.byteorder) for word in words).removeprefix(_MAPPED_PREFIX)
+
+
+def _overlaps(bound: bytes, published: bytes) -> bool:
+    if len(bound) != len(published):
+        return bound == IPV6.any_address  # such a socket may take IPv4 too
+    return bound == published or not any(bound) or not any(published)
 
 
 def _describe_process(pid: str) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 from orch_network import limits, protocol
 from orch_network.fields import Fields, read_identifier
 from orch_network.host.forwarding import read_mode
+from orch_network.host.port_reservations import lacks_address
 from orch_network.server.control import Operation, OperationResult
 from orch_network.server.controller import NetworkController
 from orch_network.server.reattach import reattach
@@ -206,7 +207,8 @@ def _node_operations(controller: NetworkController, shutdown: Callable[[bool], N
         fields = Fields(message, "ports_try")
         keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
         fields.done()
-        return OperationResult({"holders": [_try_port(controller, key) for key in keys]})
+        holders = [controller.node.reservations.probe(key) for key in keys]
+        return OperationResult({"holders": holders, "lacks_address": [lacks_address(key[0]) for key in keys]})
 
     def haproxy(message: dict[str, Any]) -> OperationResult:
         # The agent has no channel to the keeper.
@@ -259,11 +261,3 @@ def _node_operations(controller: NetworkController, shutdown: Callable[[bool], N
         protocol.OP_RECONCILE: run_reconcile,
         protocol.OP_SHUTDOWN: run_shutdown,
     }
-
-
-def _try_port(controller: NetworkController, key: tuple[str, str, int]) -> str | None:
-    """Returns the host program that uses a port, "" if there is none, or None if the address is not local."""
-    try:
-        return controller.node.reservations.probe(key)
-    except OSError:
-        return None

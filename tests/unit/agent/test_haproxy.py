@@ -262,12 +262,35 @@ async def test_no_spelling_of_a_header_forges_the_client(rig: Rig) -> None:
     await rig.assign("web", SHOP, tasks=["web"])
     plain = (await rig.ask("shop.test/")).seen["headers"]
     forged = dict.fromkeys(("X.Forwarded.For", "x~forwarded-host", "X.Real_IP"), "x")
+    forged |= dict.fromkeys(("True-Client-IP", "true_client_ip", "Proxy", "Client-IP", "CF-Connecting-IP"), "x")
+    forged |= dict.fromkeys(("X-Cluster-Client-IP", "Forwarded-For", "X-Original-Forwarded-For", "X-Scheme"), "x")
+    kept = dict.fromkeys(("x-client-id", "x-client-ip-country", "x-proxy-token", "x-zip"), "x")
+    assert (await rig.ask("shop.test/", kept)).seen["headers"] == plain | kept
     for headers in (forged, {"Connection": "X-Forwarded-For"}, {"Connection": "upgrade", "Upgrade": "H2C"}):
         seen = (await rig.ask("shop.test/", headers)).seen["headers"]
         assert seen | {"connection": ""} == plain | {"connection": ""}
         assert "forwarded" not in seen.get("connection", "").lower()
     answer = await rig.ask("shop.test/", {"Connection": "upgrade", "Upgrade": "foo, H2C"})
     assert answer.headers.get("asked-for") in (None, "foo")  # HAProxy 3.0 removes only that protocol
+
+
+@with_rig(local_clients=("198.51.100.0/24",))
+async def test_private_names_answer_only_their_clients(rig: Rig) -> None:
+    """A trusted proxy stands in for the clients. What a CDN's own header says is replaced with the checked address."""
+    rig.assigned.ingress = dispatcher.AssignedIngress(trusted_proxies=["127.0.0.1/32"])
+    hosts = ("a.localhost", "a.internal", "a.internal.test")
+    await rig.assign("web", *map(route, hosts), tasks=["web"])
+    for clients, expected in (
+        (("127.0.0.1", "::1", "198.51.100.7"), [200, 200, 200]),
+        (("10.1.1.1", "::ffff:192.168.0.1", "fd00::1", "100.64.0.1"), [403, 200, 200]),
+        (("203.0.113.9", "2001:db8::1", "2002:7f00:1::1", "2002:a00:1::1", "::127.0.0.1"), [403, 403, 200]),
+    ):
+        for client in clients:
+            responses = [await rig.ask(f"{host}/", {"X-Forwarded-For": client}) for host in hosts]
+            assert [each.status for each in responses] == expected, client
+    stranger = {"X-Forwarded-For": "203.0.113.9", "CF-Connecting-IP": "127.0.0.1"}
+    assert (await rig.ask("a.internal.test/", stranger | {"Host": "A.LocalHost.:443"})).status == 403
+    assert (await rig.ask("a.internal.test/", stranger)).seen["headers"]["cf-connecting-ip"] == "203.0.113.9"
 
 
 @patch("orch_agent.ingress.config._MAX_THREADS", 1)  # with several, a limit may be hit a request early

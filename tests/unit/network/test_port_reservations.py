@@ -55,14 +55,15 @@ def test_no_program_gets_a_published_port() -> None:
     socket.create_server(key[::2]).close()
 
 
-def test_non_local_address_is_not_a_conflict() -> None:
-    """The port is published even though it cannot be bound, because the address may move to this node."""
-    key = ("192.0.2.1", "udp", 53)
+def test_non_local_address_is_reserved() -> None:
+    """The address may move to this node, so no program gets the port on all addresses meanwhile."""
+    with socket.create_server(("", 0)) as server:
+        key = ("192.0.2.1", "tcp", server.getsockname()[1])
     reservations = PortReservations()
     assert reservations.reserve(key, [IPV4])
-    with pytest.raises(OSError) as caught:  # noqa: PT011
-        reservations.probe(key)
-    assert caught.value.errno == errno.EADDRNOTAVAIL
+    with pytest.raises(OSError, match="in use"):
+        socket.create_server(("", key[2]))
+    reservations.release(key)
 
 
 def test_unused_family_is_released() -> None:
