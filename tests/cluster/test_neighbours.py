@@ -13,7 +13,9 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from cluster.talk import first_answer, talk
-from network.netlab import arrives, namespace_name, route_loopback, tool
+from network.netlab import arrives, namespace_name, route_loopback, tool, udp_socket, vxlan_packet
+from orch_network.limits import VXLAN_PORT
+from orch_proto.defaults import VNI_FIRST
 from orch_runtime.capabilities import NUMBERS
 from process_state import in_network_namespace
 
@@ -31,6 +33,15 @@ services:
       - 127.0.0.1:18401:7/udp
       - {host_ip: 127.0.0.1, published: 18402, target: 7, mode: host}
 """
+PRIVATE = """
+services:
+  app:
+    image: test:1
+    command: [sh, -c, "echo hello >/index.html; exec httpd -f -h /"]
+    stop_grace_period: 0s
+    deploy: {placement: {constraints: [node.hostname==node-1]}}
+"""
+ROUTES = "    x-orch: {stop_delay: 0s, routes: [{host: app.localhost, port: 80}, {host: app.internal, port: 80}]}"
 ON_HOST = """
 services:
   app:
@@ -88,6 +99,43 @@ def test_a_node_opens_nothing_to_its_neighbours_that_was_not_published(trio: Pla
             assert not answers(stranger, "192.0.2.1", port, kind)
         assert not answers(stranger, task.networks[0].addresses[0].partition("/")[0], 7)
         assert not arrives(stranger, ("198.51.100.2", 7), private)
+
+
+def test_only_nodes_send_into_an_overlay(trio: Playground) -> None:
+    """The same packets arrive from a node, even one without a task on the network, but not from a neighbour."""
+    node, address = str(trio.node.namespace_path), str(trio.node.address)
+    with ExitStack() as undo:
+        undo.callback(trio.orch, "stack", "rm", "inner")
+        trio.deploy("inner", PRIVATE)
+        (task,) = trio.wait_running("inner_app", 1)
+        target = task.networks[0].addresses[0].partition("/")[0]
+        victim = undo.enter_context(udp_socket(f"{trio.node.run_dir}/network/netns/task-{task.id}"))
+        victim.bind(("", 7))
+        stranger = undo.enter_context(neighbour(node, "stranger", "192.0.2"))
+        for path, data in ((stranger, b"stranger"), (str(trio.node_layout(2).namespace_path), b"node")):
+            with udp_socket(path) as sender:
+                for vni in range(VNI_FIRST, VNI_FIRST + 64):
+                    sender.sendto(vxlan_packet(vni, address, target, 7, data), (address, VXLAN_PORT))
+        assert victim.recv(100) == b"node"
+
+
+def test_private_names_do_not_answer_strangers(trio: Playground) -> None:
+    """The playground's host counts as the node itself. Another node has a private address."""
+
+    def statuses(path: Path | str, address: str = str(trio.node.address)) -> list[str]:
+        curl = ("curl", "-sk", "--noproxy", "*", "-m", "20", "-o", "/dev/null", "-w", "%{http_code}")
+        options = ("-H", "X-Forwarded-For: 127.0.0.1", "--connect-to", f"::{address}:")
+        return [tool(str(path), *curl, *options, f"https://app.{domain}") for domain in ("localhost", "internal")]
+
+    with ExitStack() as undo:
+        undo.callback(trio.orch, "stack", "rm", "named")
+        trio.deploy("named", PRIVATE + ROUTES)
+        stranger = undo.enter_context(neighbour(str(trio.node.namespace_path), "stranger", "192.0.2"))
+        wait_for(lambda: statuses("/proc/self/ns/net") == ["200", "200"], "the routes")
+        for loopback in ("127.0.0.1", "[::1]"):
+            assert statuses(trio.node.namespace_path, loopback) == ["200", "200"]
+        assert statuses(trio.node_layout(2).namespace_path) == ["403", "200"]
+        assert statuses(stranger) == ["403", "403"]
 
 
 def test_nothing_on_the_hosts_network_has_raw_sockets(trio: Playground) -> None:

@@ -82,7 +82,8 @@ def upgrade(host: Host) -> None:
 def join_behind_firewall(manager: Host, worker: Host) -> None:
     """Joining, published ports and the overlay work behind the guide's firewall."""
     for host in (manager, worker):
-        host.run("cp orch/deploy/firewall.nft /etc/nftables.conf && systemctl enable --now nftables")
+        enter_nodes = f"s/^define NODES4 = .*/define NODES4 = {{ {manager.address}, {worker.address} }}/"
+        host.run(f"sed '{enter_nodes}' orch/deploy/firewall.nft >/etc/nftables.conf && systemctl enable --now nftables")
     worker.run(manager.run("orch cluster token worker | grep -o 'orch cluster join.*'"))
     _wait_for_site(manager, worker)
     assert "swap" not in manager.run("orch node ps --no-trunc node2")

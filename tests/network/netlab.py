@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import select
 import socket
 import struct
@@ -17,7 +18,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from orch_network.addresses import IPV4, format_address
+from orch_network.addresses import IPV4, format_address, mac_of, parse_address
 from orch_network.kernel.conntrack import tracked_addresses
 from orch_network.kernel.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.sublinks import supports_link_type
@@ -214,3 +215,21 @@ def arrives(sender: str, target: tuple[str, int], receiver: str, *, source: str 
         with contextlib.suppress(TimeoutError):
             return str(server.recvfrom(1)[1][0])
     return ""
+
+
+def load_firewall(path: str, nodes: str) -> None:
+    """Loads the shipped firewall with the IPv4 subnet of the nodes."""
+    rules = re.sub(r"(?m)^define NODES4 = .*", f"define NODES4 = {nodes}", Path(FIREWALL).read_text())
+    subprocess.run(["nsenter", f"--net={path}", "nft", "-f", "-"], input=rules, text=True, check=True)
+
+
+def vxlan_packet(vni: int, node: str, target: str, port: int, data: bytes = b"?") -> bytes:
+    """Returns a VXLAN packet with a datagram for a task on a node, from another address in the task's subnet."""
+    destination = socket.inet_aton(target)
+    source = destination[:3] + b"\xfa"
+    datagram = struct.pack(">4H", port, port, 8 + len(data), 0) + data
+    start = struct.pack(">BBHHHBB", 0x45, 0, 20 + len(datagram), 0, 0, 64, socket.IPPROTO_UDP)
+    checksum: int = -sum(struct.unpack(">9H", start + source + destination)) % 0xFFFF
+    ethernet = mac_of(parse_address(node, "node")) + mac_of(source) + b"\x08\0"
+    header = start + checksum.to_bytes(2, "big") + source + destination
+    return struct.pack(">B3xI", 8, vni << 8) + ethernet + header + datagram

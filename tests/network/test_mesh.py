@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FIREWALL, FRONT, call_echo, service, task, tool, udp_socket
+from network.netlab import FRONT, call_echo, load_firewall, service, task, udp_socket
 from orch_network.protocol import Peer, PublishedPort, Remote
 
 ENTRY, HOME = "203.0.113.1", "203.0.113.2"
@@ -22,7 +22,7 @@ def entry(lab: Lab) -> Iterator[Lab]:
     try:
         lab.link_to(home, ENTRY, HOME)
         for each in (lab, home):
-            tool(each.node_path, "nft", "-f", FIREWALL)
+            load_firewall(each.node_path, "203.0.113.0/24")
             each.start()
         web = service("web", "10.0.1.2", ("web", "10.0.1.10"))
         with home.connect() as home_client:

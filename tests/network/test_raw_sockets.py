@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from network.client import NetworkClient
-from network.netlab import FRONT, call_echo, family_of, ping, task, udp_socket, until
+from network.netlab import FRONT, call_echo, family_of, ping, task, udp_socket, until, vxlan_packet
 from orch_network import limits
-from orch_network.addresses import mac_of
-from orch_network.protocol import Network, Task, TaskAddress
+from orch_network.protocol import Network, Peer, Task, TaskAddress
 from process_state import in_network_namespace
 
 if TYPE_CHECKING:
@@ -93,22 +92,14 @@ def test_a_task_cannot_impersonate_another_host(lab: Lab, net: NetworkClient) ->
     assert call_echo(peer, "10.0.1.6", 80)["name"] == "victim"
 
 
-def _vxlan_packet(vni: int, node: str, source: str, destination: str) -> bytes:
-    """Returns `PAYLOAD` as another node would send it to a task on `node` (RFC 7348)."""
-    addresses = socket.inet_aton(source) + socket.inet_aton(destination)
-    start = struct.pack(">BxH4xBB", 0x45, 20 + len(PAYLOAD), 64, 253)
-    checksum = -sum(struct.unpack(">9H", start + addresses)) % 0xFFFF
-    ethernet = mac_of(socket.inet_aton(node)) + mac_of(socket.inet_aton(source)) + b"\x08\0"
-    return struct.pack(">B3xI", 8, vni << 8) + ethernet + start + checksum.to_bytes(2, "big") + addresses + PAYLOAD
-
-
 def test_a_task_cannot_send_into_another_overlay(lab: Lab, net: NetworkClient) -> None:
     """A task cannot reach any node's overlay port, even after the port changes.
 
     Firewalls would mistake such packets for traffic from the task's node.
     """
     other = Network("other", "other", "10.0.9.0/24", "10.0.9.1", vni=4711, underlay=lab.NODE_ADDRESS)
-    packet = _vxlan_packet(other.vni, lab.NODE_ADDRESS, "10.0.9.6", "10.0.9.5")
+    packet = vxlan_packet(other.vni, lab.NODE_ADDRESS, "10.0.9.5", 7, PAYLOAD)
+    net.peers_set([Peer(lab.CLIENT_ADDRESS)])
     for port in (limits.VXLAN_PORT, 7789):
         for network in (FRONT, other):
             net.network_set(replace(network, vxlan_port=port))

@@ -14,7 +14,7 @@ import pytest
 
 from network.client import NetworkClient
 from network.conftest import Lab
-from network.netlab import BACK, FIREWALL, FRONT, call_echo, family_of, tool, until
+from network.netlab import BACK, FRONT, call_echo, family_of, load_firewall, tool, until
 from orch_network import protocol
 from orch_network.host.features import can_encrypt
 from orch_network.protocol import Network, PublishedPort, Remote, RouteTarget, Service, Task, TaskAddress
@@ -152,7 +152,7 @@ def home(lab: Lab) -> Iterator[Lab]:
     try:
         lab.link_to(second, ENTRY, HOME)
         for each in (lab, second):
-            tool(each.node_path, "nft", "-f", FIREWALL)
+            load_firewall(each.node_path, "203.0.113.0/24")
             each.start()
         yield second
     finally:

@@ -144,11 +144,7 @@ def check(rig: Rig, node: Reader) -> None:
         for joined in each.networks
         if each.service_id in expected and gets_traffic(each) and task_states.node_is_up(nodes[each.node_id])
     }
-    needs_peers = any(
-        item.ingress_network_id or on.carries_routes or on.network_id == "secret"
-        for item in expected.values()
-        for on in item.networks
-    )
+    needs_peers = any(item.networks for item in expected.values())
     peers = {each.description.data_path_address: each.description.data_path_key for each in nodes.values()}
     assert assigned.peers == (peers if needs_peers else {})
 

@@ -62,12 +62,25 @@ def test_a_change_for_two_nodes_costs_the_same_in_any_cluster() -> None:
                 await rig.edit(Secret, "key", lambda item: item.spec.annotations.labels.update(a="b"))
                 await rig.edit(Cluster, "cluster", lambda item: item.spec.annotations.labels.update(a="b"))
                 await rig.edit(Node, node_id_of(0), lambda item: item.spec.annotations.labels.update(a="b"))
-                await rig.create(Node(id="new", description={"data_path_address": "198.51.100.1"}))
                 await rig.settle()
             assert set(rig.order) == {node_id_of(0), node_id_of(1)}
             return lines
 
     assert_no_growth(run(work(4, 6)), run(work(30, 100)))
+
+
+def test_a_new_node_costs_each_node_on_an_overlay_one_small_message() -> None:
+    """They admit its VXLAN before it has a task."""
+
+    async def work() -> None:
+        async with cluster(30, 6) as rig:
+            await rig.create(Node(id="new", description={"data_path_address": "198.51.100.1"}))
+            messages = await rig.settle()
+            assert len(messages) == 30
+            assert max(message.ByteSize() for message in messages) < 150
+            assert all("198.51.100.1" in node.agent.assigned.peers for node in rig.nodes.values())
+
+    run(work())
 
 
 def test_a_failed_task_costs_each_node_two_small_messages() -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Generator, Iterable, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 
 from orch_kernel import KernelError
 from orch_network import limits
@@ -42,6 +42,8 @@ class Router:
         self.tasks: dict[str, TaskLink] = {}
         self.task_of_address: dict[bytes, str] = {}
         self.overlay = Overlay(network, self.families)
+        #: Gets the addresses of the nodes that the overlay has begun to use, and of those that it no longer uses.
+        self.on_nodes_changed: Callable[[Collection[bytes], Collection[bytes]], None] = lambda _added, _removed: None
         self._update_node_alias()
         self._removal_deadlines: dict[int, float] = {}
         #: Links to pooled namespaces that have no task yet.
@@ -151,7 +153,8 @@ class Router:
     def restore(self, services: Iterable[Service], ports: Mapping[tuple[str, int], PublishedPort]) -> None:
         """Restores services and ports after a restart, keeping the kernel's slots. Call ``repair`` afterwards."""
         services = list(services)
-        self.overlay.remotes.change({service.id: service for service in services})
+        delta = self.overlay.remotes.change({service.id: service for service in services})
+        self.on_nodes_changed(delta.nodes_added, delta.nodes_removed)
         for state in self.family_states:
             state.balancer.restore(services, ports)
 
@@ -321,6 +324,7 @@ class Router:
         if any((delta.routes_set, delta.routes_removed, delta.nodes_added, delta.nodes_removed)):
             self._routing.invalidate()
         self.overlay.retire_routes(delta)
+        self.on_nodes_changed(delta.nodes_added, delta.nodes_removed)
         self._link.execute(self.overlay.add_routes(delta, self.task_of_address))
 
     def set_ports(self, ports: Mapping[tuple[str, int], PublishedPort]) -> None:

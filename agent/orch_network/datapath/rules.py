@@ -5,6 +5,8 @@ The node and each router have one table per address family in use, with the same
     node    published, published_at              -> the router of the port's network
             route_users                          who may connect to the routers' addresses for routes
             bridges    (link . link)             bridges in use, each paired with itself
+            peers                                the other nodes, which may send VXLAN
+            overlays   (port . VNI)              the unencrypted overlays, with their ports in overlay_ports
     router  backends   (VIP . slot)              -> task address
             published  (protocol . port . slot)  -> task address . port
             routes     (protocol . port)         -> task address . port
@@ -33,6 +35,7 @@ from orch_network.kernel.nftables import (
     PRIORITY_MANGLE,
     PRIORITY_RAW,
     PRIORITY_SRCNAT,
+    TYPE_CLASSID,
     TYPE_IFNAME,
     TYPE_INET_PROTO,
     TYPE_INET_SERVICE,
@@ -54,6 +57,9 @@ REPLY_MARK = 1
 #: Marks replies to flows that target the subnet, whose client may be another node. Used only inside routers.
 MESH_REPLY_MARK = 2
 
+#: The priority of VXLAN that does not come from a node. Unlike a mark, it stays on a packet that enters a router.
+_FROM_STRANGER = b"orch"
+
 _RESOLVER, _DNS_PORT = parse_address(limits.DNS_ADDRESS, "resolver"), (53).to_bytes(2, "big")
 _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESSES]
 
@@ -61,6 +67,8 @@ _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESS
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
+#: The node's sets that filter VXLAN.
+NODE_PEERS, NODE_OVERLAYS, NODE_OVERLAY_PORTS = "peers", "overlays", "overlay_ports"
 _NODE_BRIDGES = ElementSet("bridges", (TYPE_IFNAME, TYPE_IFNAME), timeout_ms=60_000)
 #: The names of a router's three maps and its hairpin set.
 ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_ROUTES, ROUTER_HAIRPIN = "backends", "published", "routes", "hairpin"
@@ -81,6 +89,9 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
         ElementSet(NODE_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_AT, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_ROUTE_USERS, (TYPE_UID,)),
+        ElementSet(NODE_PEERS, (address,)),
+        ElementSet(NODE_OVERLAYS, (TYPE_INET_SERVICE, TYPE_CLASSID)),
+        ElementSet(NODE_OVERLAY_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
         _NODE_BRIDGES,
     )
 
@@ -139,6 +150,24 @@ def _only_own_links() -> tuple[NftRule, ...]:
     )
 
 
+def _vxlan_from_stranger(family: Family) -> tuple[bytes, ...]:
+    to_overlay_port = (x.layer4_protocol(R0), x.destination_port(R1), x.member(NODE_OVERLAY_PORTS, R0))
+    return *to_overlay_port, x.source_address(family, R0), x.not_member(NODE_PEERS, R0)
+
+
+def _only_vxlan_of_nodes(family: Family) -> tuple[NftRule, ...]:
+    """Returns the input rules for the overlays' port. Another program may use it too, with other VNIs."""
+    from_stranger = _vxlan_from_stranger(family)
+    return (
+        # The VNI passes through the priority to get a type. Without one, nft could not load a saved ruleset.
+        _rule(*from_stranger, x.vxlan_vni(R0), x.set_priority(R0)),
+        _rule(*from_stranger, x.destination_port(R0), x.priority(R1), x.member(NODE_OVERLAYS, R0), x.drop()),
+        # On a virtual link, one buffer can hold several datagrams, and a rule sees only the first VNI.
+        # The routers drop what gets through in that way.
+        _rule(*from_stranger, x.immediate(R0, _FROM_STRANGER), x.set_priority(R0)),
+    )
+
+
 def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     """Returns the node's table: published ports, masquerading, network isolation and the operator's chain.
 
@@ -191,7 +220,12 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
         x.is_new_connection(R0),
         x.drop(),
     )
+    incoming = _only_vxlan_of_nodes(family)
+    if family is IPV4:
+        incoming += (keep_loopback_closed,)
     forward: tuple[NftRule, ...] = (
+        # Once it is masqueraded, by orch or by another program, the other node would take it for this node's.
+        _rule(*_vxlan_from_stranger(family), x.destination_address(family, R0), x.member(NODE_PEERS, R0), x.drop()),
         _rule(*to_route_address, x.drop()),
         # Published ports are the only way into a network, from outside or from another network.
         # This also stops a flow that began while a firewall reload had deleted the table.
@@ -211,7 +245,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
             (_nat("prerouting", HOOK_PREROUTING, PRIORITY_DSTNAT), publish),
             (_nat("output", HOOK_OUTPUT, PRIORITY_DSTNAT), publish),
             (_filter("routes", HOOK_OUTPUT), only_haproxy),
-            *(((_filter("input", HOOK_INPUT), (keep_loopback_closed,)),) if family is IPV4 else ()),
+            (_filter("input", HOOK_INPUT), incoming),
             (_filter("forward", HOOK_FORWARD), forward),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
@@ -307,6 +341,7 @@ def router_ruleset(
                 Chain("answers", "filter", HOOK_PREROUTING, PRIORITY_MANGLE),
                 (
                     *anti_spoofing,
+                    _rule(x.priority(R0), x.equals(R0, _FROM_STRANGER), x.drop()),
                     # An external client's address may be inside the subnet, but replies must still use the uplink.
                     _rule(
                         *came_by_uplink,
@@ -431,6 +466,11 @@ def port_words(protocol: str, port: int) -> bytes:
 def port_word(port: int) -> bytes:
     """Encodes a port as a 32-bit word."""
     return port.to_bytes(2, "big") + b"\0\0"
+
+
+def vni_word(vni: int) -> bytes:
+    """Encodes a VNI as a 32-bit word."""
+    return vni.to_bytes(3, "big") + b"\0"
 
 
 def slot_word(slot: int) -> bytes:

@@ -22,6 +22,7 @@ from orch_network.datapath.rules import (
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
 from orch_network.errors import NetworkLimitExceeded
 from orch_network.host.forwarding import SYSCTLS, HostForwarding, legacy_tables, turn_on
+from orch_network.host.overlay_filter import Elements, OverlayFilter
 from orch_network.host.port_reservations import PortReservations
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
@@ -55,11 +56,14 @@ def free_uplink(used: Collection[int]) -> Uplink:
 
 
 class NodeTable:
-    """The node's ``orch`` table for one address family, including its published ports."""
+    """The node's ``orch`` table for one address family, including its published ports.
 
-    def __init__(self, nftables: Nftables, route_users: Mapping[bytes, bytes], forwarding: HostForwarding) -> None:
+    ``sets`` is a live view of the desired elements of its other sets.
+    """
+
+    def __init__(self, nftables: Nftables, sets: Elements, forwarding: HostForwarding) -> None:
         self._nftables = nftables
-        self._route_users = route_users
+        self._sets = sets
         self._family = nftables.family
         self._forwarding = forwarding
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
@@ -119,12 +123,17 @@ class NodeTable:
                 self._elements[set_name].update(desired)
 
     def _change(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
-        batch = self._nftables.batch("publish ports")
         for set_name, elements in after.items():
-            change_elements(batch, set_name, before[set_name], elements)
             for key, _ in before[set_name].items() ^ elements.items():
                 if key[-8:] == port_words("udp", number := int.from_bytes(key[-4:-2], "big")):
                     self._redirected_ports.add(number)
+        self.commit(before, after)
+
+    def commit(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
+        """Applies a change of the desired elements to the kernel."""
+        batch = self._nftables.batch("change the node's sets")
+        for set_name, elements in after.items():
+            change_elements(batch, set_name, before[set_name], elements)
         try:
             self._nftables.commit(batch)
         except KernelError:
@@ -135,7 +144,7 @@ class NodeTable:
         repairs = self._check_user_rules()
         ruleset = node_ruleset(self._family, only_own_links=self._forwarding.is_restricted(self._family))
         repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
-        desired = {**self._elements, NODE_ROUTE_USERS: self._route_users}
+        desired = {**self._elements, **self._sets}
         repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
         if repairs:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
@@ -203,7 +212,7 @@ def _empty_maps() -> dict[str, dict[bytes, bytes]]:
 class HostNetwork:
     """The uplinks and ``orch`` tables in the namespace where the process was started.
 
-    IPv6 is set up when the first network needs it, or when its forwarding is restricted.
+    IPv6 is set up when the first network or peer needs it, or when its forwarding is restricted.
     """
 
     def __init__(self, store: DesiredStateStore) -> None:
@@ -211,7 +220,10 @@ class HostNetwork:
         self._nftables = Nftables()
         self._route_users: dict[bytes, bytes] = {}
         self._forwarding = HostForwarding(store, self._nftables)
-        self._tables = {IPV4: NodeTable(self._nftables, self._route_users, self._forwarding)}
+        self.overlay_filter = OverlayFilter(self._change_overlay_filter)
+        #: Until the first repair, the desired state is still being loaded, and the kernel keeps what it has.
+        self._is_loading = True
+        self._tables = {IPV4: self._new_table(IPV4)}
         if self._forwarding.is_restricted(IPV6):
             self._add_ipv6()
         self.reservations = PortReservations()
@@ -261,8 +273,23 @@ class HostNetwork:
 
     def _add_ipv6(self) -> None:
         if IPV6 not in self._tables:
-            self._tables[IPV6] = NodeTable(self._nftables.for_family(IPV6), self._route_users, self._forwarding)
+            self._tables[IPV6] = self._new_table(IPV6)
             self._nftables.invalidate()
+
+    def _new_table(self, family: Family) -> NodeTable:
+        sets = {NODE_ROUTE_USERS: self._route_users, **self.overlay_filter.elements[family]}
+        return NodeTable(self._nftables.for_family(family), sets, self._forwarding)
+
+    def _change_overlay_filter(self, family: Family, removed: Elements, added: Elements) -> None:
+        is_new = family not in self._tables
+        if is_new:
+            self._add_ipv6()
+        if self._is_loading:
+            return
+        if is_new:
+            self._tables[family].repair()
+        else:
+            self._tables[family].commit(removed, added)
 
     def create_vxlan(self, router: Router, vxlan_netlink: NetlinkSocket | None = None) -> None:
         """Creates or replaces a router's VXLAN device.
@@ -397,7 +424,10 @@ class HostNetwork:
             if is_fully_proxied(port, router.families):
                 continue
             had_conflict = port.key in self.reservations.conflicts
-            if self.reservations.reserve(port.key, router.families) and had_conflict:
+            if not self.reservations.reserve(port.key, router.families):
+                for table in self._tables.values():
+                    table.unpublish_port(port)  # it was open if its address cannot be reserved
+            elif had_conflict:
                 self.publish_port(port, router)
                 repairs.append(("taken-port", f"port {port.published}/{port.protocol} became free and was published"))
         return repairs
@@ -413,6 +443,7 @@ class HostNetwork:
 
     def repair_table(self) -> list[tuple[str, str]]:
         """Repairs the node's tables. Returns the repairs as (kind, detail)."""
+        self._is_loading = False
         if self._nftables.is_in_sync():
             return []
         with self._nftables.full_repair():

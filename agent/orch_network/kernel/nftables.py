@@ -63,7 +63,7 @@ _ELEMENTS_PER_MESSAGE = 512
 
 #: The data type numbers of the nft tool. The kernel stores them but does not interpret them.
 TYPE_IPV4_ADDR, TYPE_IPV6_ADDR, TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK, TYPE_UID = 7, 8, 12, 13, 19, 24
-TYPE_IFNAME = 41
+TYPE_CLASSID, TYPE_IFNAME = 23, 41
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,6 +60,11 @@ def source_port(register: int) -> bytes:
     return _payload(register, _PAYLOAD_TRANSPORT, 0, 2)
 
 
+def vxlan_vni(register: int) -> bytes:
+    """Loads the VNI of a VXLAN packet and the zero byte after it (RFC 7348): ``@th,96,32``."""
+    return _payload(register, _PAYLOAD_TRANSPORT, 12, 4)
+
+
 def set_destination_port(protocol: int, register: int) -> bytes:
     """Sets the TCP or UDP destination port from a register and updates the checksum."""
     return _set_port(protocol, 2, register)
@@ -133,6 +138,16 @@ def is_reply(register: int) -> bytes:
 def set_mark(register: int) -> bytes:
     """Sets ``meta mark`` from a register."""
     return _expression("meta", _u32(2, 3), _u32(3, register))
+
+
+def priority(register: int) -> bytes:
+    """Loads ``meta priority``."""
+    return _expression("meta", _u32(2, 2), _u32(1, register))
+
+
+def set_priority(register: int) -> bytes:
+    """Sets ``meta priority`` from a register."""
+    return _expression("meta", _u32(2, 2), _u32(3, register))
 
 
 def local_destination(register: int) -> bytes:
@@ -212,6 +227,11 @@ def lookup(set_name: str, key_register: int, data_register: int) -> bytes:
 def member(set_name: str, key_register: int) -> bytes:
     """Matches if the key is in the set."""
     return _expression("lookup", text(1, set_name), _u32(2, key_register))
+
+
+def not_member(set_name: str, key_register: int) -> bytes:
+    """Matches if the key is not in the set."""
+    return _expression("lookup", text(1, set_name), _u32(2, key_register), _u32(5, 1))
 
 
 def remember(set_name: str, key_register: int) -> bytes:

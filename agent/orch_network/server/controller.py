@@ -112,7 +112,7 @@ class NetworkController:
         self.encryption = Encryption(self.namespaces, paths.encryption)
         self.routers: dict[str, Router] = {}
         self.cluster_subnets = ClusterSubnets(store, self.routers)
-        self.peers = Peers(store, self.routers, self.encryption)
+        self.peers = Peers(store, self.routers, self.encryption, self.node.overlay_filter)
         self.zones: dict[str, Zone] = {}
         self.tasks: dict[str, Task] = {}
         self.flows = FlowFlusher(loop, self.routers, self.node, counters)
@@ -209,6 +209,7 @@ class NetworkController:
             return DirectNetwork(network, uplink, path, link_name, context)
         router = Router(network, uplink, path, link_name)
         router.overlay.remotes.peers = self.peers.addresses
+        router.on_nodes_changed = self.node.overlay_filter.change_nodes
         return router
 
     def repair_router(self, router: Router, *, tables: bool = True) -> list[tuple[str, str]]:
@@ -219,6 +220,7 @@ class NetworkController:
         if router.needs_vxlan():
             self.node.create_vxlan(router, vxlan_netlink)
             repairs.append(("overlay-link", f"the VXLAN device of network {router.network.name} was missing"))
+        self.node.overlay_filter.put_network(router)  # the old device is gone, and a new one is still down
         with self.namespaces.inside(router.fd):
             for link_name in (limits.ROUTER_UPLINK, limits.OVERLAY_LINK):
                 name = f"ipv4/conf/{link_name}/rp_filter"
@@ -259,6 +261,7 @@ class NetworkController:
         router.release_host_resources()
         router.close()
         netns.release(router.path)
+        self.node.overlay_filter.remove_network(router)
 
     def router(self, network_id: str) -> Router:
         """Returns a network's router, or raises UnknownObject."""

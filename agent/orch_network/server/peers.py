@@ -1,4 +1,4 @@
-"""Keeps the table of the other nodes, and applies its changes to the store, the routers and WireGuard."""
+"""Keeps the table of the other nodes, and applies its changes to the store, the routers, WireGuard and the filter."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final
 from orch_network.addresses import parse_address
 from orch_network.datapath.encryption import Encryption
 from orch_network.datapath.router import Router
+from orch_network.host.overlay_filter import OverlayFilter
 from orch_network.kernel.wireguard import WireGuardPeer
 from orch_network.protocol import Peer
 from orch_network.store import DesiredStateStore
@@ -20,10 +21,17 @@ _KIND: Final = "peer"
 class Peers:
     """The other nodes. ``routers`` is a live view by network ID."""
 
-    def __init__(self, store: DesiredStateStore, routers: Mapping[str, Router], encryption: Encryption) -> None:
+    def __init__(
+        self,
+        store: DesiredStateStore,
+        routers: Mapping[str, Router],
+        encryption: Encryption,
+        overlay_filter: OverlayFilter,
+    ) -> None:
         self._store = store
         self._routers = routers
         self._encryption = encryption
+        self._overlay_filter = overlay_filter
         #: By address.
         self.keys: dict[str, str] = {}
         self.addresses: set[bytes] = set()
@@ -55,6 +63,7 @@ class Peers:
             steps.callback(self._encryption.change_peers, _with_keys(changed), _with_keys(old))
             for router in self._routers.values():
                 steps.callback(router.change_peers, added, removed)
+            steps.callback(self._overlay_filter.change_nodes, added, removed)
 
 
 def _with_keys(keys: Mapping[str, str]) -> list[WireGuardPeer]:

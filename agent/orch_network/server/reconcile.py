@@ -83,6 +83,7 @@ def _restore_networks(controller: NetworkController) -> list[Router]:
             controller.counters.repaired("router-namespace")
             created.append(router)
         controller.routers[network.id] = router
+        controller.node.overlay_filter.put_network(router)
         controller.zones[network.id] = Zone(network.name)
     return created
 

@@ -1,0 +1,141 @@
+"""A node takes VXLAN only from the cluster's nodes, without any firewall. The lab's client sends the packets."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import pytest
+
+from network.client import NetworkClient
+from network.conftest import Lab
+from network.netlab import (
+    BACK,
+    FIREWALL,
+    FRONT,
+    arrives,
+    family_of,
+    service,
+    task,
+    tool,
+    udp_socket,
+    until,
+    vxlan_packet,
+)
+from orch_network.limits import VXLAN_PORT
+from orch_network.protocol import Peer, Remote, Task, TaskAddress
+
+VNI, VICTIM = 4711, "10.0.1.5"
+_UDP_SEGMENT = 103  # linux/udp.h
+
+
+@dataclass
+class Wire:
+    """The addresses of the node and of the sender, and a socket of a task on the node."""
+
+    lab: Lab
+    node: str
+    sender: str
+    victim: socket.socket
+
+    def injects(self, *vnis: int, port: int = VXLAN_PORT) -> bool:
+        """Sends one packet for each VNI, all in one buffer. Returns whether the task gets any."""
+        packets = [vxlan_packet(vni, self.node, VICTIM, self.victim.getsockname()[1]) for vni in vnis or [VNI]]
+        with udp_socket(self.lab.client_path, family=family_of(self.node)) as sender:
+            sender.setsockopt(socket.SOL_UDP, _UDP_SEGMENT, len(packets[0]))
+            sender.sendto(b"".join(packets), (self.node, port))
+        with suppress(TimeoutError):
+            return bool(self.victim.recv(1))
+        return False
+
+
+@pytest.fixture(params=[(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), ("2001:db8::1", "2001:db8::2")], ids=["ipv4", "ipv6"])
+def wire(lab: Lab, net: NetworkClient, request: pytest.FixtureRequest) -> Iterator[Wire]:
+    """Yields a node with one task on an overlay network."""
+    node, sender = request.param
+    for path, address in ((lab.node_path, "2001:db8::1/64"), (lab.client_path, "2001:db8::2/64")):
+        tool(path, "ip", "address", "add", address, "dev", "out0", "nodad")
+    until(lambda: arrives(lab.client_path, (node, 7), lab.node_path))
+    net.network_set(replace(FRONT, vni=VNI, underlay=node))
+    with udp_socket(net.attach(task("victim", VICTIM)), 0.1) as victim:
+        victim.bind(("", 7))
+        yield Wire(lab, node, sender, victim)
+
+
+def test_only_nodes_send_into_an_overlay(wire: Wire, net: NetworkClient) -> None:
+    """A node is known from the table of peers or from its tasks, until neither names it."""
+    web = replace(service("web", ""), remotes=(Remote("10.0.1.6", wire.sender),))
+    assert not wire.injects()
+    assert not wire.injects(99, VNI), "the filter sees only the first header of a buffer"
+    net.peers_set([Peer(wire.sender)])
+    until(wire.injects)
+    net.service_patch(FRONT.id, web)
+    net.peers_set([])
+    until(wire.injects)
+    net.service_remove(FRONT.id, web.id)
+    assert not wire.injects()
+    net.network_set(replace(FRONT, vni=VNI + 1, underlay=wire.node, vxlan_port=7789))
+    assert not wire.injects(VNI + 1, port=7789)
+    net.service_patch(FRONT.id, web)
+    until(lambda: wire.injects(VNI + 1, port=7789))
+    assert net.reconcile() == []
+    net.detach("victim")
+    net.network_remove(FRONT.id)
+    assert "elements" not in tool(wire.lab.node_path, "nft", "list", "ruleset")
+
+
+def test_the_filter_needs_no_agent(wire: Wire, lab: Lab, net: NetworkClient) -> None:
+    """A restart changes nothing, and a node without the rules, as after an upgrade, builds them from its journal."""
+    net.service_patch(FRONT.id, replace(service("web", ""), remotes=(Remote("10.0.1.6", wire.sender),)))
+    lab.kill()
+    until(wire.injects)
+    lab.start()
+    lab.connect().close()
+    assert "node-elements" not in (lab.root / "netd.log").read_text()
+    lab.kill()
+    tool(lab.node_path, "nft", "flush ruleset")
+    lab.start()
+    with lab.connect() as restarted:
+        until(wire.injects)
+        restarted.service_remove(FRONT.id, "id-web")
+    assert not wire.injects()
+
+
+def test_a_saved_ruleset_loads(wire: Wire, lab: Lab, net: NetworkClient) -> None:
+    """The node then forgets the peers in it. It drops their packets before they reach a router."""
+    net.peers_set([Peer(wire.sender)])
+    saved = lab.root / "saved.nft"
+    saved.write_text("flush ruleset\n" + tool(lab.node_path, "nft", "list", "ruleset"))
+    net.peers_set([])
+    tool(lab.node_path, "nft", "-f", str(saved))
+    net.reconcile()
+    tool(lab.router_path(FRONT.id), "nft", "flush chain ip orch answers")
+    assert not wire.injects()
+
+
+def test_another_program_keeps_its_vxlan(wire: Wire, lab: Lab) -> None:
+    """It shares the port, and its peer is not a node."""
+    ends = ((lab.node_path, wire.sender, "198.51.100.1"), (lab.client_path, wire.node, "198.51.100.2"))
+    for path, remote, address in ends:
+        create = f"ip link add other up type vxlan id 99 dstport {VXLAN_PORT} remote {remote}"
+        tool(path, "sh", "-ec", f"{create}; ip address add {address}/24 dev other")
+    until(lambda: arrives(lab.client_path, ("198.51.100.1", 7), lab.node_path))
+
+
+def test_a_node_forwards_no_vxlan_to_another(wire: Wire, lab: Lab, net: NetworkClient) -> None:
+    """Masquerading would give it the node's address. This task's own network has another port, as during a change."""
+    other = replace(BACK, vxlan_port=7789, subnet6="fd00:2::/64", gateway6="fd00:2::1")
+    net.network_set(other)
+    attacker = net.attach(Task("attacker", (TaskAddress(other.id, "10.0.2.5", "fd00:2::5"),), other.id))
+    net.peers_set([Peer(wire.sender)])
+    assert until(lambda: arrives(attacker, (wire.sender, 7), lab.client_path)) == wire.node
+    assert not arrives(attacker, (wire.sender, VXLAN_PORT), lab.client_path)
+
+
+def test_the_shipped_firewall_names_no_nodes(wire: Wire, net: NetworkClient) -> None:
+    """The operator has to enter them."""
+    net.peers_set([Peer(wire.sender)])
+    tool(wire.lab.node_path, "nft", "-f", FIREWALL)
+    assert not wire.injects()
