@@ -35,7 +35,7 @@ from orch_rpc.channels import is_listening
 from unit.images.registries import DOCKER_REGISTRY, USER, RealRegistry
 
 MANAGERS, WORKER = {1, 2, 3}, 4
-HOST = "app.localhost"
+HOST = "app.internal"
 STACK = """
 services:
   web:
@@ -43,7 +43,7 @@ services:
     command: [sh, -c, "echo before; echo hello > /index.html; trap 'exit 23' USR1; httpd -f -h / & wait"]
     ports: ["8080:80"]
     stop_signal: KILL
-    x-orch: {stop_delay: 0s, routes: [app.localhost]}
+    x-orch: {stop_delay: 0s, routes: [app.internal]}
     deploy: {mode: global, restart_policy: {delay: 0s}}
   proxied:
     image: test:1
