@@ -16,6 +16,7 @@ from orch_agent.assignments import Assignments
 from orch_agent.daemon.bootstrap import create_trust
 from orch_consensus.engine import Member
 from orch_manager import engines
+from orch_model.access.certificate_roles import CertificateRole
 from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto import control_pb2 as control
 from orch_proto import objects_pb2 as objects
@@ -23,7 +24,7 @@ from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_rpc.certificates import Authority, CertificateRole, Subject, new_key, new_request
+from orch_rpc.certificates import Authority, Subject, new_key, new_request
 from orch_rpc.channels import unix_channel
 from orch_rpc.identity import Identity
 from orch_support.clock import now_unix_ms

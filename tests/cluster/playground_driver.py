@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.error
 import urllib.request
@@ -13,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 
@@ -22,7 +23,7 @@ from orch_playground.cleanup import cgroup_directories
 from orch_playground.layout import Layout, NodeLayout
 from orch_playground.power import MODULES, processes_of, processes_of_part
 from orch_playground.processes import ProcessId, identify
-from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, types_pb2
+from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, specs_pb2, types_pb2
 from process_state import in_network_namespace
 
 ORCH = Path(sys.executable).with_name("orch")
@@ -79,7 +80,7 @@ def unique_subnet(number: int) -> str:
 class Playground:
     """A playground, by default with a single manager.
 
-    Nodes are numbered from 1, as in `playground.power_off(2)`. `allow` lists the privileges that nodes grant to tasks.
+    Nodes are numbered from 1, as in `playground.power_off(2)`.
     Members of etcd go by name, as in `playground.power_off("etcd2")`.
     """
 
@@ -88,13 +89,13 @@ class Playground:
     folder: Path
     managers: int = 1
     workers: int = 0
-    allow: str = ""
     datastore: str = DATASTORE
     #: Starts the members of etcd even if the cluster does not use them.
     with_etcd: bool = False
     #: The quota of the members that are started from now on. 0 is etcd's default.
     etcd_quota_bytes: int = 0
     _index: int = field(default=0)
+    _denied: tuple[str, ...] = ()
 
     @property
     def layout(self) -> Layout:
@@ -144,7 +145,7 @@ class Playground:
 
     def playground(self, verb: str, *args: str, ok: bool = True) -> Result:
         """Runs `orch playground VERB` for this playground."""
-        env = {"ORCHD_ALLOW": self.allow, "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
+        env = {"ORCHD_DENY": " ".join(self._denied), "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
         env["ORCHD_DOCKER_TLS"] = "0.0.0.0"
         env["ETCD_QUOTA_BACKEND_BYTES"] = str(self.etcd_quota_bytes)
         limit_s = COMMAND_TIMEOUT_S * max(1, len(self.nodes) / 5)
@@ -181,14 +182,57 @@ class Playground:
     ) -> Result:
         return self.orch("deploy", "--name", stack, *options, self.file(text), ok=ok, limit_s=limit_s)
 
+    # ---- access ----------------------------------------------------------------------------------
+
     @contextmanager
-    def strict_policy(self) -> Iterator[None]:
-        """Makes the node policy bind administrators too, within a block."""
-        self.orch("cluster", "update", "--strict-policy")
+    def team(self, name: str, *, kept: Iterable[str] = (), **allowance: Any) -> Iterator[None]:
+        """Has a team within a block, and then removes it with its stacks and members. Takes the fields of `Team`.
+
+        The team adopts what has its names, except the stacks in `kept`, and binds administrators too. On a shared
+        playground, choose a name that no other module uses.
+        """
+        creation = control_pb2.SetTeamRequest(
+            team=specs_pb2.Team(name=name, **allowance), adopt=True, kept=kept, force=True
+        )
+        self._call_any(lambda stub: stub.SetTeam(creation, timeout=COMMAND_TIMEOUT_S))
         try:
             yield
         finally:
-            self.orch("cluster", "update", "--no-strict-policy")
+            teams = self._call_any(lambda stub: stub.ListTeams(control_pb2.ListTeamsRequest(), timeout=5)).teams
+            (summary,) = (each for each in teams if each.team.name == name)
+            if summary.stacks:
+                self.orch("stack", "rm", *summary.stacks, ok=False)  # one that is being removed may be gone by now
+            if summary.members:
+                self.orch("cluster", "user", "rm", *summary.members)
+            removal = control_pb2.RemoveTeamRequest(name=name, force=True)
+            self._call_any(lambda stub: stub.RemoveTeam(removal, timeout=COMMAND_TIMEOUT_S))
+
+    def user(self, name: str, *options: str) -> dict[str, str]:
+        """Creates a user with the options of `orch cluster user add`. Returns the variables to run `orch` as them."""
+        env = {"ORCH_CONFIG": tempfile.mkdtemp(prefix=name, dir=self.folder)}
+        context = self.orch("cluster", "user", "add", name, *options, "--output", "-").stdout
+        self.orch("context", "import", name, "-", stdin=context, env=env)
+        return env | {"ORCH_HOST": name}
+
+    @contextmanager
+    def denying(self, *privileges: str) -> Iterator[None]:
+        """Runs the first node's orchd with ``--deny`` within a block. That takes two restarts."""
+
+        def is_known() -> bool:
+            nodes = (item.node for item in self.objects(types_pb2.OBJECT_KIND_NODE))
+            return {each for node in nodes for each in node.description.denied_privileges} == set(self._denied)
+
+        def restart(denied: tuple[str, ...]) -> None:
+            self._denied = denied
+            self.kill("orchd")
+            self.restart_daemon()
+            wait_for(is_known, "the node's new description")
+
+        try:
+            restart(privileges)
+            yield
+        finally:
+            restart(())
 
     # ---- etcd ------------------------------------------------------------------------------------
 

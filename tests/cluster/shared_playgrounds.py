@@ -51,9 +51,7 @@ def playground(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterat
 @pytest.fixture(scope="session")
 def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """One manager and two workers for the whole session. Tests must remove their stacks."""
-    playground = Playground(
-        f"trio-{os.getpid()}", unique_subnet(2), tmp_path_factory.mktemp("trio"), workers=2, allow="host-network"
-    )
+    playground = Playground(f"trio-{os.getpid()}", unique_subnet(2), tmp_path_factory.mktemp("trio"), workers=2)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         yield playground

@@ -40,30 +40,23 @@ def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None
 
 
 def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) -> None:
-    """A build through the node's own socket that the policy refuses appears in the cluster's audit log."""
+    """A build through the node's own socket that the node denies appears in the cluster's audit log."""
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN --security=insecure true\n")
-    playground.orch("build", "--allow", "security.insecure", "--no-cache", str(tmp_path), ok=False)
-    record = wait_for(lambda: records(playground, "method=Node/Build"), "the refusal")[-1]
+    with playground.denying("privileged"):
+        playground.orch("build", "--allow", "security.insecure", "--no-cache", str(tmp_path), ok=False)
+        record = wait_for(lambda: records(playground, "method=Node/Build"), "the refusal")[-1]
     assert record["decision"] == "denied"
-    assert record["reason"] == "the node policy does not allow it"
+    assert record["reason"] == "the node does not allow it"
 
 
-def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Path) -> None:
-    """Denials by role, quota, policy and node appear with their original caller, whichever manager recorded them."""
+def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
+    """Denials by role, quota, allowance and node appear with their original caller, whichever manager recorded them."""
     follower, other = sorted({1, 2, 3} - {healthy_cluster.leader()})
-    file, config = str(tmp_path / "dave"), {"ORCH_CONFIG": str(tmp_path / "config")}
-    healthy_cluster.orch("cluster", "user", "add", "dave", "--role", "deploy", "-o", file)
-    healthy_cluster.orch("context", "import", "dave", file, env=config)
-    healthy_cluster.orch("quota", "set", "shop", "--tasks", "1", "--memory", "1G")
-    healthy_cluster.orch("quota", "set", "shop", "--memory", "unlimited")
-    assert healthy_cluster.orch("quota", "ls").stdout.splitlines()[1].split() == [
-        "shop",
-        "0",
-        "1",
-        "0B",
-        "unlimited",
-        "default",
-    ]
+    healthy_cluster.orch("team", "set", "shop", "--tasks", "1", "--memory", "1G")
+    healthy_cluster.orch("team", "set", "shop", "--memory", "unlimited")
+    config = healthy_cluster.user("dave", "--team=shop")
+    listed = healthy_cluster.orch("team", "ls", "--format={{.Name}}, {{.Members}}, {{.Tasks}}, {{.Memory}}").stdout
+    assert listed == "shop, dave, 0 of 1, 0B of unlimited\n"
 
     def refusal(*words: str) -> str:
         return healthy_cluster.orch(
@@ -74,14 +67,17 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Pa
         return f"services: {{web: {{image: test:1, {settings}}}}}"
 
     assert "admin role" in refusal("events", "--audit")
-    assert "admin role" in refusal("quota", "rm", "shop")
-    assert "quota for shop*" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("deploy: {replicas: 2}")))
+    assert "admin role" in refusal("team", "rm", "shop")
+    assert "quota of team shop" in refusal(
+        "deploy", "--name", "shop", healthy_cluster.file(web("deploy: {replicas: 2}"))
+    )
     assert "privileged" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("privileged: true")))
-    read, _, quota, policy = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
+    read, _, quota, allowance = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
     assert read["manager"] == quota["via"] != quota["manager"]
     assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""
-    assert policy["privileges"] == ["privileged"]
-    healthy_cluster.orch("quota", "rm", "shop")
+    assert allowance["privileges"] == ["privileged"]
+    healthy_cluster.orch("cluster", "user", "rm", "dave")
+    healthy_cluster.orch("team", "rm", "shop")
 
     healthy_cluster.deploy("shop", web("user: no-such-user"), "--detach")
     assert (

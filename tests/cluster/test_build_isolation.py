@@ -1,4 +1,4 @@
-"""A limited user's images and builds stay away from other stacks, and builds stay away from the node."""
+"""A team's images and builds stay away from other stacks, and builds stay away from the node."""
 
 from __future__ import annotations
 
@@ -19,14 +19,12 @@ Orch = Callable[..., Result]
 
 
 @pytest.fixture(scope="module")
-def limited(trio: Playground, tmp_path_factory: pytest.TempPathFactory) -> Orch:
-    """Runs orch as a user who is limited to the prefix `shop`."""
-    directory = tmp_path_factory.mktemp("limited")
-    env, file = {"ORCH_CONFIG": str(directory), "ORCH_HOST": ""}, str(directory / "context")
-    trio.orch("cluster", "user", "add", "builder", "--role", "deploy", "--stack-prefix", "shop", "-o", file)
-    trio.orch("context", "import", "builder", file, env=env)
-    trio.orch("context", "use", "builder", env=env)
-    return lambda *args, ok=True: trio.orch(*args, ok=ok, env=env)
+def limited(trio: Playground) -> Iterator[Orch]:
+    """Runs orch as a member of the team `forge`, whose services may use the host's network."""
+    trio.deploy("forge-kept", "services: {web: {image: 'test:1', scale: 0}}")
+    with trio.team("forge", kept=["forge-kept"], privileges=["host-network"]):
+        trio.orch("stack", "rm", "forge-kept")  # its names stay reserved
+        yield partial(trio.orch, env=trio.user("builder", "--team=forge"))
 
 
 @pytest.fixture
@@ -57,18 +55,15 @@ def build(orch: Orch, directory: Path, steps: str, *options: str, ok: bool = Tru
 
 
 def test_foreign_names_are_refused_and_audited(trio: Playground, limited: Orch, tmp_path: Path) -> None:
-    """By build, load, import and push, and also within the prefix if another stack uses the name."""
+    """By build, load, import and push, and also a name of a stack that the administrators have kept."""
     archive = str(tmp_path / "image.tar")
     assert "STACK_NAME" in build(limited, tmp_path, "", "-t", "victim:1", ok=False)
-    build(limited, tmp_path, "RUN touch /mine", "-t", "shop_shared:1")
-    trio.deploy("other", "services: {web: {image: 'shop_shared:1', stop_signal: KILL}}")
-    assert "outside your stacks" in build(limited, tmp_path, "", "-t", "shop_shared:2", ok=False)
-    trio.orch("stack", "rm", "other")
+    assert "reserved for the administrators" in build(limited, tmp_path, "", "-t", "forge-kept_web:2", ok=False)
     trio.orch("image", "save", "test:1", "-o", archive)
     assert "STACK_NAME" in limited("image", "load", archive, ok=False).stderr
     assert "STACK_NAME" in limited("image", "import", archive, "victim:2", ok=False).stderr
     trio.orch("image", "tag", "test:1", "localhost:1/victim:3")
-    assert "stack prefix" in limited("image", "push", "localhost:1/victim:3", ok=False).stderr
+    assert "admin role" in limited("image", "push", "localhost:1/victim:3", ok=False).stderr
     trio.orch("image", "rm", "localhost:1/victim:3")
     log = trio.orch("events", "--audit", "--since", "1h", "--no-follow", "--filter=decision=denied").stdout
     for text in ("build image victim:1", "load images", "import image victim:2", "push image localhost:1/victim:3"):
@@ -79,8 +74,8 @@ def test_limited_user_deploys_a_build(limited: Orch, tmp_path: Path) -> None:
     """The default image name of a stack file is within the scope, on every node."""
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN rm /bin/vi\nUSER 1000\n")
     (tmp_path / "stack.yml").write_text("services: {web: {build: ., stop_signal: KILL, deploy: {mode: global}}}")
-    limited("deploy", "--name", "shop-built", str(tmp_path / "stack.yml"))
-    limited("stack", "rm", "shop-built")
+    limited("deploy", "--name", "forge-built", str(tmp_path / "stack.yml"))
+    limited("stack", "rm", "forge-built")
 
 
 def test_caches_are_separate(trio: Playground, limited: Orch, tmp_path: Path) -> None:
@@ -116,33 +111,25 @@ def test_git_cannot_reach_the_nodes_loopback(trio: Playground, tmp_path: Path, s
     assert "not found" in build(trio.orch, tmp_path, f"ADD {servers[1]}.git /r", ok=False)
 
 
-def test_host_network_is_granted_only_to_admins(
-    clean: Playground, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """A deployer needs the node's policy, and the failed build leaves no network behind."""
+def test_host_network_is_only_for_admins(clean: Playground, tmp_path: Path) -> None:
+    """Even they get none on a node that denies it. The failed builds leave no network behind."""
     dockerfile = "RUN true\nRUN --network=host true"
-    directory = tmp_path_factory.mktemp("deployer")
-    env, file = {"ORCH_CONFIG": str(directory)}, str(directory / "context")
-    clean.orch("cluster", "user", "add", "builder", "--role", "deploy", "-o", file)
-    clean.orch("context", "import", "builder", file, env=env)
-    deployer = partial(clean.orch, "--host", "builder", env=env)
-    assert "host-network" in build(deployer, tmp_path, dockerfile, ok=False)
+    with clean.team("forge"):
+        member = partial(clean.orch, env=clean.user("builder", "--team=forge"))
+        assert "host-network" in build(member, tmp_path, dockerfile, ok=False)
     build(clean.orch, tmp_path, dockerfile)
+    with clean.denying("host-network"):
+        assert "host-network" in build(clean.orch, tmp_path, dockerfile, ok=False)
 
 
-def test_policy_changes_apply_to_builds(trio: Playground, tmp_path: Path) -> None:
-    """A node's exception takes effect without a restart, and outranks `orchd --allow`."""
-    build(trio.orch, tmp_path, "RUN --network=host true")
-
-    def is_refused() -> bool:
-        return "host-network" in trio.orch("image", "build", str(tmp_path), ok=False).stderr
-
-    trio.orch("node", "update", "node-1", "--deny", "host-network")
-    try:
-        wait_for(is_refused, "the refusal")
-    finally:
-        trio.orch("node", "update", "node-1", "--allow", "host-network")
-    wait_for(lambda: not is_refused(), "the permission")
+def test_a_deploy_asks_before_a_privileged_build(clean: Playground) -> None:
+    """A stack file gets no root on the node through its build without a confirmation."""
+    file = Path(clean.file("services: {web: {build: {context: ., privileged: true}, scale: 0}}"))
+    file.with_name("Dockerfile").write_text("FROM test:1\nRUN --security=insecure true\n")
+    deploy = ("deploy", "--name=insecure", str(file))
+    assert "add --grant" in clean.orch(*deploy, ok=False).stderr
+    assert "insecure_web" not in clean.orch("image", "ls").stdout
+    clean.orch(*deploy, "--grant")
 
 
 def test_builds_cannot_reach_a_custom_overlay_port(clean: Playground, tmp_path: Path) -> None:

@@ -319,7 +319,8 @@ def test_only_administrators_learn_the_endpoints(bare: Playground, tmp_path: Pat
     """Other users, over TLS, see no address of etcd and cannot migrate, whether etcd works or not."""
     init(bare)
     env = {"ORCH_CONFIG": str(tmp_path / "config")}
-    for name, *options in (("rita", "--role", "read"), ("dave", "--role", "deploy", "--stack-prefix", "shop")):
+    bare.orch("team", "set", "shop")
+    for name, *options in (("rita", "--role", "read"), ("dave", "--team", "shop")):
         bare.orch("cluster", "user", "add", name, *options, "-o", str(tmp_path / name))
         bare.orch("context", "import", name, str(tmp_path / name), env=env)
 

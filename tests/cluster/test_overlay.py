@@ -225,10 +225,9 @@ def test_macvlan_tasks_join_the_node_subnet(three: Playground) -> None:
     subnet = three.layout.subnet
     upper = next(each for each in subnet.subnets(prefixlen_diff=1) if each.network_address != subnet.network_address)
     stack = LAN.replace("SUBNET", str(subnet)).replace("RANGE", str(upper))
-    with three.strict_policy():
+    with three.team("lan"):
         assert "--allow macvlan" in three.deploy("lan", stack, ok=False).stderr
-        three.orch("cluster", "update", "--allow", "macvlan")
-        three.deploy("lan", stack)
+    three.deploy("lan", stack)
     tasks = by_node(three, "lan_lan")
     found = set(map(address, tasks.values()))
     assert len(found) == len(tasks) == 3

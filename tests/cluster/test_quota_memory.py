@@ -1,4 +1,4 @@
-"""All memory that a prefix fills on a node counts against its quota."""
+"""All memory that a team fills on a node counts against its quota."""
 
 from __future__ import annotations
 
@@ -26,10 +26,8 @@ volumes:
 
 @pytest.fixture
 def quota(clean: Playground) -> Iterator[None]:
-    clean.orch("quota", "set", "cart", "--memory", "32M")
-    yield
-    clean.orch("stack", "rm", "cart", ok=False)
-    clean.orch("quota", "rm", "cart")
+    with clean.team("cart", memory_bytes=32 * MIB):
+        yield
 
 
 @pytest.mark.parametrize("directory", ["/dev/shm", "/scratch"])
@@ -66,13 +64,11 @@ volumes:"""
 
 @pytest.mark.usefixtures("quota")
 def test_builds_and_files_from_images(clean: Playground, tmp_path: Path) -> None:
-    """The quota covers a limited user's build steps, and the files that an image puts into a tmpfs volume."""
-    env, context = {"ORCH_CONFIG": str(tmp_path / "config"), "ORCH_HOST": ""}, str(tmp_path / "context")
-    clean.orch("cluster", "user", "add", "carter", "--role", "deploy", "--stack-prefix", "cart", "-o", context)
-    clean.orch("context", "import", "carter", context, env=env)
+    """The quota covers a member's build steps, and the files that an image puts into a tmpfs volume."""
+    env = clean.user("carter", "--team=cart")
     build = ("image", "build", "-t", "cart_web:1", str(tmp_path))
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN dd if=/dev/zero of=/dev/shm/a bs=1M count=60\n")
-    assert "quota" in clean.orch("--host", "carter", *build, env=env, ok=False).stderr
+    assert "quota" in clean.orch(*build, env=env, ok=False).stderr
     clean.orch(*build)
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN mkdir /scratch && yes | head -c 70000000 >/scratch/a\n")
     clean.orch(*build)

@@ -1,4 +1,4 @@
-"""A user with a stack prefix attacks another stack's routes, on three nodes with the real HAProxy."""
+"""A member of a team attacks another stack's routes, on three nodes with the real HAProxy."""
 
 from __future__ import annotations
 
@@ -73,21 +73,17 @@ def attacker(module_lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Itera
     (folder / "pem").write_text((folder / "chain").read_text() + (folder / "key").read_text())
     web = service(VICTIM, {"host": OWN_CERTIFICATE, "certificate": "pem"}, version="bank")
     playground.deploy("bank", json.dumps({"services": {"web": web}, "secrets": {"pem": {"file": str(folder / "pem")}}}))
-    context = playground.orch("cluster", "user", "add", "eve", "--role=deploy", "--stack-prefix=evil", "--output=-")
-    playground.orch("context", "import", "eve", "-", stdin=context.stdout, env={"XDG_CONFIG_HOME": str(folder)})
-    attacker = Attacker(lab, folder)
-    deploy = ("deploy", "--name", "evil", playground.file(json.dumps({"services": {"web": service(ATTACKER)}})))
-    assert "orch domain grant" in attacker.orch(*deploy).stderr
-    # The administrator is too generous: the grant covers the victim's hosts.
-    domains = ("*.example.com", "*.evil.example.com")
-    for domain in domains:
-        playground.orch("domain", "grant", domain, "evil")
-    assert (result := attacker.orch(*deploy)).status == 0, result
-    yield attacker
+    with playground.team("evil"):
+        context = playground.orch("cluster", "user", "add", "eve", "--team=evil", "--output=-")
+        playground.orch("context", "import", "eve", "-", stdin=context.stdout, env={"XDG_CONFIG_HOME": str(folder)})
+        attacker = Attacker(lab, folder)
+        deploy = ("deploy", "--name", "evil", playground.file(json.dumps({"services": {"web": service(ATTACKER)}})))
+        assert "orch team set evil --domain" in attacker.orch(*deploy).stderr
+        # The administrator is too generous: the domain covers the victim's hosts.
+        playground.orch("team", "set", "evil", "--domain", "*.example.com")
+        assert (result := attacker.orch(*deploy)).status == 0, result
+        yield attacker
     lab.remove_stacks()
-    for domain in domains:
-        playground.orch("domain", "revoke", domain, "evil")
-    playground.orch("cluster", "user", "rm", "eve")
 
 
 def test_another_stacks_host_cannot_be_taken(attacker: Attacker) -> None:

@@ -82,13 +82,11 @@ def refuses(address: tuple[str, int]) -> bool:
 def web(trio: Playground, talker: str, tmp_path: Path) -> Iterator[Playground]:
     """A published service on all nodes, and a task on node 3 that stops only once the file ``go`` exists."""
     assert talker in WEB
-    trio.orch("cluster", "update", "--allow", f"bind:{tmp_path}")
     trio.deploy("halt", WEB % tmp_path)
     yield trio
     (tmp_path / "go").touch()
     trio.recover()
     trio.orch("stack", "rm", "halt")
-    trio.orch("cluster", "update", "--policy-rm", f"bind:{tmp_path}")
 
 
 @pytest.mark.timeout(600)
@@ -125,7 +123,6 @@ def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> 
 @pytest.mark.timeout(300)
 def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp_path: Path) -> None:
     """The next leader knows at once that the node is down. A program that ignores its stop signal is killed."""
-    healthy_cluster.orch("cluster", "update", "--allow", f"bind:{tmp_path}")
     healthy_cluster.deploy("halt", SLEEPERS % tmp_path)
     leader = healthy_cluster.leader()
     log = healthy_cluster.node_layout(leader).log_file
@@ -145,7 +142,6 @@ def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp
 @pytest.mark.timeout(300)
 def test_a_node_without_managers_stops_its_tasks_by_itself(healthy_cluster: Playground, tmp_path: Path) -> None:
     """Tasks get their stop signal even if no leader is reachable."""
-    healthy_cluster.orch("cluster", "update", "--allow", f"bind:{tmp_path}")
     healthy_cluster.deploy("halt", SLEEPERS % tmp_path)
     healthy_cluster.partition("node-5")
     shut_down(healthy_cluster, 5)
@@ -158,7 +154,6 @@ def test_tasks_of_a_node_that_leaves_are_replaced_at_once(tmp_path: Path, busybo
     cluster = Playground(f"leave-{os.getpid()}", unique_subnet(7), tmp_path, managers=2, workers=1)
     with running_playground(cluster):
         build_test_image(cluster, Path(busybox))
-        cluster.orch("cluster", "update", "--allow", f"bind:{tmp_path}")
         cluster.deploy("halt", SLEEPERS % tmp_path)
         for number in (3, cluster.leader()):
             cluster.orch("cluster", "leave", node=number)

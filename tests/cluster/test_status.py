@@ -114,17 +114,16 @@ def test_no_room(healthy_cluster: Playground) -> None:
     assert "node-1, node-2, node-3: constraint node.role==worker not met" in follow(healthy_cluster, found)
 
 
-def test_a_limited_user_sees_only_the_own_stacks(healthy_cluster: Playground, tmp_path: Path) -> None:
+def test_a_limited_user_sees_only_the_own_stacks(healthy_cluster: Playground) -> None:
     """This also holds for the events that explain other stacks."""
-    deploy(healthy_cluster, second="echo private; exit 3")
-    task_id = problem(healthy_cluster, "crash")["task_id"]
     results = {}
-    for prefix in ("shop", "blog"):
-        file, env = str(tmp_path / prefix), {"ORCH_HOST": prefix, "ORCH_CONFIG": str(tmp_path / "config")}
-        healthy_cluster.orch("cluster", "user", "add", prefix, "--role=deploy", f"--stack-prefix={prefix}", "-o", file)
-        healthy_cluster.orch("context", "import", prefix, file, env=env)
+    with healthy_cluster.team("shop"), healthy_cluster.team("blog"):
+        deploy(healthy_cluster, second="echo private; exit 3")
+        task_id = problem(healthy_cluster, "crash")["task_id"]
         commands = (["status"], ["status", "shop"], ["explain", "shop_web"], ["explain", task_id])
-        results[prefix] = [healthy_cluster.orch(*each, env=env, ok=False) for each in commands]
+        for team in ("shop", "blog"):
+            env = healthy_cluster.user(team, f"--team={team}")
+            results[team] = [healthy_cluster.orch(*each, env=env, ok=False) for each in commands]
     assert [(each.status, "private" in each.stdout) for each in results["shop"]] == [(1, True)] * 2 + [(0, True)] * 2
     assert [each.status for each in results["blog"]] == [0, 3, 1, 1]
 

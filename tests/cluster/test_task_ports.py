@@ -109,34 +109,27 @@ def test_forwarded_connections_behave_like_tcp(clean: Playground) -> None:
         pytest.fail("an interrupted connection looks complete")
 
 
-def test_forwarding_has_the_rights_of_exec(clean: Playground, tmp_path: Path) -> None:
+def test_forwarding_has_the_rights_of_exec(clean: Playground) -> None:
     """Remote users reach exactly the tasks that they can run commands in, and each connection is audited."""
-    clean.deploy("shop", SERVERS)
-    clean.deploy("shop-node", "services: {db: {image: test:1, network_mode: host, stop_grace_period: 0s}}")
-    users = {
-        "reader": ("read",),
-        "shopper": ("deploy", "--stack-prefix=shop"),
-        "blogger": ("deploy", "--stack-prefix=b"),
-    }
-    config = {"ORCH_CONFIG": str(tmp_path / "config")}
-    for name, role in users.items():
-        clean.orch("cluster", "user", "add", name, "--role", *role, "-o", str(tmp_path / name))
-        clean.orch("context", "import", name, str(tmp_path / name), env=config)
-    for name, target in (("reader", "shop_db"), ("blogger", "shop_db"), ("shopper", "shop-node_db")):
-        env = config | {"ORCH_HOST": name}
-        assert clean.orch("exec", target, "true", env=env, ok=False).status
-        assert clean.orch("port-forward", target, "0:7", env=env, ok=False).status
-    with forwarding(clean, "shop_db.1", "0:7", env=config | {"ORCH_HOST": "shopper"}) as (echo,):
-        assert exchange(dial(echo), b"hello") == b"hello"
+    clean.deploy("dock", SERVERS)
+    clean.deploy("dock-node", "services: {db: {image: test:1, network_mode: host, stop_grace_period: 0s}}")
+    with clean.team("dock", kept=["dock-node"]), clean.team("doc"):
+        member, stranger = clean.user("docker", "--team=dock"), clean.user("doctor", "--team=doc")
+        reader = clean.user("reader", "--role=read")
+        for env, target in ((reader, "dock_db"), (stranger, "dock_db"), (member, "dock-node_db")):
+            assert clean.orch("exec", target, "true", env=env, ok=False).status
+            assert clean.orch("port-forward", target, "0:7", env=env, ok=False).status
+        with forwarding(clean, "dock_db.1", "0:7", env=member) as (echo,):
+            assert exchange(dial(echo), b"hello") == b"hello"
     audit = ("events", "--audit", "--no-follow")
-    wait_for(lambda: "connect to port 7 of shop_db.1" in clean.orch(*audit).stdout, "the audit record")
+    wait_for(lambda: "connect to port 7 of dock_db.1" in clean.orch(*audit).stdout, "the audit record")
 
 
 def test_forwarding_outlives_its_manager(healthy_cluster: Playground, tmp_path: Path) -> None:
     """After the loss of the manager that it uses, new connections go through another one."""
     env = {"ORCH_CONFIG": str(tmp_path / "config")}
     healthy_cluster.deploy("shop", f"{SERVERS}    deploy: {{placement: {{constraints: [node.role==worker]}}}}")
-    healthy_cluster.orch("cluster", "user", "add", "ann", "--role", "deploy", "-o", str(tmp_path / "ann"))
+    healthy_cluster.orch("cluster", "user", "add", "ann", "--role", "admin", "-o", str(tmp_path / "ann"))
     healthy_cluster.orch("context", "import", "ann", str(tmp_path / "ann"), env=env)
 
     def echoes() -> bool:
@@ -163,20 +156,16 @@ services:
 """
 
 
-def test_a_pod_is_no_way_into_its_other_members(clean: Playground, tmp_path: Path) -> None:
-    """A sharer is checked and reached in its partner's network, but only by those who may enter the partner."""
-    env = {"ORCH_CONFIG": str(tmp_path / "config")}
-    clean.orch("cluster", "user", "add", "podder", "--role=deploy", "--stack-prefix=pod", "-o", str(tmp_path / "file"))
-    clean.orch("context", "import", "podder", str(tmp_path / "file"), env=env)
-    env["ORCH_HOST"] = "podder"
-    clean.deploy("pod", POD.format(settings=""))
-    with forwarding(clean, "pod_sharer", "0:7", env=env) as (echo,):
-        assert exchange(dial(echo), b"hello") == b"hello"
-        for settings in ("privileged: true", "volumes: ['/var/run/docker.sock:/var/run/docker.sock']"):
-            clean.deploy("pod", POD.format(settings=settings), "--grant")
-            assert "in a pod with" in clean.orch("port-forward", "pod_sharer", "0:7", env=env, ok=False).stderr
-            with pytest.raises(ConnectionResetError), dial(echo) as connection:
-                connection.recv(1)
+def test_a_pod_is_no_way_into_a_privileged_task(clean: Playground) -> None:
+    """A sharer is checked and reached in its partner's network, so the partner has only what the team may have."""
+    with clean.team("peas"):
+        clean.deploy("peas", POD.format(settings=""))
+        with forwarding(clean, "peas_sharer", "0:7", env=clean.user("podder", "--team=peas")) as (echo,):
+            assert exchange(dial(echo), b"hello") == b"hello"
+        socket = "volumes: ['/var/run/docker.sock:/var/run/docker.sock'], x-orch: {docker_api: admin}"
+        for settings in ("privileged: true", socket):
+            refused = clean.deploy("peas", POD.format(settings=settings), "--grant", ok=False)
+            assert "exceeds what team peas may use" in refused.stderr
 
 
 def test_a_sharer_that_binds_its_host_name_is_reached_from_outside(clean: Playground) -> None:

@@ -10,8 +10,6 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from orch_agent.id_ranges import IdShift
-from orch_model.access.privileges import USERNS_DEFAULT
-from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
 STACK = """
 services:
@@ -47,15 +45,12 @@ def deploy(playground: Playground, directory: Path) -> None:
 
 
 def restart_with_default(playground: Playground, *, userns: bool) -> None:
-    """Restarts the daemon, and waits until the manager knows its new default."""
+    """Restarts the daemon with another default."""
     playground.kill("orchd")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("ORCHD_USERNS", str(userns).lower())
         playground.restart_daemon()
-    wait_for(
-        lambda: (USERNS_DEFAULT in playground.objects(OBJECT_KIND_NODE)[0].node.description.policies) == userns,
-        "the node's new description",
-    )
+    playground.recover()
 
 
 @pytest.mark.long
@@ -106,7 +101,7 @@ def test_commands_stay_in_the_namespace_after_restarts(clean: Playground, tmp_pa
 
 @pytest.mark.long
 def test_opting_out_of_the_node_default_is_a_privilege(clean: Playground) -> None:
-    """`userns: false` is free on an ordinary node, and refused where user namespaces are the default."""
+    """`userns: false` is free for the administrators, and refused to a team."""
     stack = "services:\n  web:\n    image: test:1\n    stop_signal: KILL\n"
     clean.deploy("ns", stack + "    userns: false\n")
     assert shell(clean, "web", "cat /proc/self/uid_map")[1] == "0"
@@ -114,8 +109,7 @@ def test_opting_out_of_the_node_default_is_a_privilege(clean: Playground) -> Non
         restart_with_default(clean, userns=True)
         clean.deploy("ns", stack)
         assert shell(clean, "web", "cat /proc/self/uid_map")[2] == "65536"
-        clean.orch("cluster", "update", "--strict-policy")
-        assert "host-userns" in clean.deploy("ns", stack + "    userns: false\n", ok=False).stderr
+        with clean.team("mapped"):
+            assert "host-userns" in clean.deploy("mapped", stack + "    userns: false\n", ok=False).stderr
     finally:
-        clean.orch("cluster", "update", "--no-strict-policy")
         restart_with_default(clean, userns=False)

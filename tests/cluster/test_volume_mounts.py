@@ -30,9 +30,9 @@ def test_mounted_volumes_and_images(clean: Playground) -> None:
     clean.orch("exec", "mnt_writer", "touch", "/shared/file")
     script = "test -e /shared/file && grep '/shared tmpfs ro' /proc/mounts && ls /tools/busybox && ! touch /tools/x"
     clean.orch("exec", "mnt_reader", "sh", "-c", script)
-    with clean.strict_policy():
-        refusal = clean.deploy("bad", STACK.replace("type: tmpfs", "type: proc"), ok=False).stderr
-    assert "privileged (to mount volume bad_memory of type proc)" in refusal
+    with clean.team("procfs"):
+        refusal = clean.deploy("procfs", STACK.replace("type: tmpfs", "type: proc"), ok=False).stderr
+    assert "volume procfs_memory uses privileged" in refusal
     assert "data of mnt_writer (volume mnt_disk)" in clean.orch("node", "drain", "self", ok=False).stderr
     clean.orch("stack", "rm", "mnt")
     wait_for(lambda: not list((clean.node.run_dir / "mounts").iterdir()), "everything is unmounted")

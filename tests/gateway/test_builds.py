@@ -146,7 +146,7 @@ def test_disconnect_cancels(playground: Playground, api: ApiClient) -> None:
 
 @pytest.mark.long
 def test_remote_contexts_and_limited_users(playground: Playground, api: ApiClient, tmp_path: Path) -> None:
-    """A URL may name an archive, a Dockerfile or a repository. A prefix limits names and the node's network."""
+    """A URL may name an archive, a Dockerfile or a repository. A team limits names and the node's network."""
     (tmp_path / "a.tgz").write_bytes(gzip.compress(context("FROM scratch\nLABEL from=archive\n")))
     (tmp_path / "text").write_text("FROM scratch\nLABEL from=text\n")
     script = "git init -q r; cd r; mkdir d; echo FROM scratch AS git >d/Dockerfile; git add .; "
@@ -158,14 +158,14 @@ def test_remote_contexts_and_limited_users(playground: Playground, api: ApiClien
     url = f"http://127.0.0.1:{server.server_port}"
 
     async def as_limited_user() -> None:
-        app, backend = web.Application(), Backend(Upstreams(api.path.parent), Principal("lim", UserRole.DEPLOY, "shop"))
+        app, backend = web.Application(), Backend(Upstreams(api.path.parent), Principal("lim", UserRole.DEPLOY, "kiln"))
         add_docker_api(app, lambda _http: backend)
         async with test_utils.TestClient(test_utils.TestServer(app)) as client:
             for query, answer in (
-                ("t=bank", "limited to stacks"),
+                ("t=bank", "team kiln has only the stacks"),
                 ("networkmode=host", "host's network needs"),
                 (f"remote={url}/text", "download failed"),
-                ("t=shop_web", "Successfully tagged"),
+                ("t=kiln_web", "Successfully tagged"),
             ):
                 response = await client.post(f"/build?{query}", data=context("FROM test:1\nRUN true\n"))
                 assert answer in await response.text()
@@ -176,11 +176,12 @@ def test_remote_contexts_and_limited_users(playground: Playground, api: ApiClien
             assert "LABEL from=archive" in build(api, b"", remote=f"{url}/a.tgz")
             assert "LABEL from=text" in build(api, b"", remote=f"{url}/text")
             wait_for(lambda: "AS git" in build(api, b"", remote="git://127.0.0.1:19418/r.git#:d"), "the git server")
-            asyncio.run(as_limited_user())
+            with playground.team("kiln"):
+                asyncio.run(as_limited_user())
         finally:
             server.shutdown()
             git.terminate()
-    api.request("DELETE", "/images/shop_web")
+    api.request("DELETE", "/images/kiln_web")
     api.request("POST", "/images/prune")
 
 

@@ -95,8 +95,8 @@ def test_a_copy_sees_the_mounts_and_changes_no_state(
     assert api.get("/containers/files/json") == before
     assert docker("run", "--rm", "-v", "files_data:/data", "test:1", "cat", "/data/file").stdout == "text"
     docker("stop", "files")
-    with playground.strict_policy():
-        wait_for(lambda: "policy" in docker("cp", "files:/bound", "-", ok=False).stderr, "the policy to apply")
+    with playground.denying(f"bind-ro:{bound}"):
+        assert "ORCHD_DENY" in docker("cp", "files:/bound", "-", ok=False).stderr
     docker("rm", "files")
     docker("volume", "rm", "files_data")
 
@@ -209,17 +209,16 @@ def test_export_and_commit_of_a_task(
 
 
 @pytest.mark.long
-def test_a_limited_user_stays_within_the_prefix(docker: DockerCli, playground: Playground, tmp_path: Path) -> None:
-    """The rules for image names and for privileged containers also hold while a container does not run."""
-    env = user_env(playground, tmp_path, "finn", "--role=deploy", "--stack-prefix=files")
-    docker("run", "--name=files_own", "--network=none", "test:1", "true", env=env)
-    assert "you are limited" in docker("commit", "files_own", "test:1", env=env, ok=False).stderr
-    docker("commit", "files_own", "files_image", env=env)
-    docker("rmi", "files_image")
-    docker("rm", "files_own")
-    docker("run", "--name=files_own", "--network=none", "-v", f"{tmp_path}:/host", "test:1", "true")
-    assert "cannot access" in docker("cp", "files_own:/host", "-", env=env, ok=False).stderr
-    playground.orch("cluster", "user", "rm", "finn")
+def test_a_member_stays_within_the_team(docker: DockerCli, playground: Playground, tmp_path: Path) -> None:
+    """The rules for image names and for others' containers also hold while a container does not run."""
+    docker("run", "--name=files", "--network=none", "-v", f"{tmp_path}:/host", "test:1", "true")
+    with playground.team("files", kept=["files"]):
+        env = user_env(playground, tmp_path, "finn", "--team=files")
+        docker("run", "--name=files_own", "--network=none", "test:1", "true", env=env)
+        assert "team files has only" in docker("commit", "files_own", "test:1", env=env, ok=False).stderr
+        docker("commit", "files_own", "files_image", env=env)
+        docker("rmi", "files_image")
+        assert "no such container" in docker("cp", "files:/host", "-", env=env, ok=False).stderr.lower()
 
 
 @pytest.mark.long

@@ -97,21 +97,22 @@ def test_project(playground: Playground) -> None:
 
 
 def test_user_with_a_team(playground: Playground, tmp_path: Path) -> None:
-    """Compose replaces a limited user's container and keeps its anonymous volume. No name leaves the prefix."""
+    """Compose replaces a member's container and keeps its anonymous volume. No name leaves the team."""
     docker = DockerCli(playground, plugins=("compose",))
-    env = user_env(playground, tmp_path, "cora", "--role=deploy", "--stack-prefix=team")
     project = (
         """services: {job: {image: "test:1", command: "sh -c 'echo $MODE >>/v/log; cat /v/log'", volumes: [/v]}}"""
     )
     compose = ("compose", "-p", "team", "-f", playground.file(project, "team.yml"))
-    try:
-        docker(*compose, "up", env=env | {"MODE": "one"})
-        assert docker(*compose, "up", "--no-log-prefix", env=env | {"MODE": "two"}).stdout.count("one\ntwo\n") == 1
-        assert docker("ps", "-a", "--format={{.Names}}", env=env).stdout == "team-job-1\n"
-        for name in ("other", "0123456789ab_other"):
-            assert "not part of your stacks" in docker("rename", "team-job-1", name, env=env, ok=False).stderr
-    finally:
-        docker(*compose, "down", "-v", env=env)
+    with playground.team("team"):
+        env = user_env(playground, tmp_path, "cora", "--team=team")
+        try:
+            docker(*compose, "up", env=env | {"MODE": "one"})
+            assert docker(*compose, "up", "--no-log-prefix", env=env | {"MODE": "two"}).stdout.count("one\ntwo\n") == 1
+            assert docker("ps", "-a", "--format={{.Names}}", env=env).stdout == "team-job-1\n"
+            for name in ("other", "0123456789ab_other"):
+                assert "does not belong to team" in docker("rename", "team-job-1", name, env=env, ok=False).stderr
+        finally:
+            docker(*compose, "down", "-v", env=env)
 
 
 def test_attached_up_outlives_a_restart(playground: Playground) -> None:

@@ -20,17 +20,18 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def volume(playground: Playground, docker: DockerCli) -> Iterator[str]:
-    """Returns the anonymous volume of the container `bank-db`."""
+    """Returns the anonymous volume of the container `bank-db`, which is outside the team `rogue`."""
     docker("run", "--name=bank-db", "-v", "/data", "test:1", "true")
     name = docker("inspect", "-f", "{{range .Mounts}}{{.Name}}{{end}}", "bank-db").stdout.strip()
-    yield name
-    docker("rm", "-fv", "bank-db", "shop-box", "shop-new", "shop-honest", ok=False)
+    with playground.team("rogue", ports=[{"first": port, "last": port} for port in (80, 18472)]):
+        yield name
+        docker("rm", "-fv", "bank-db", "rogue-box", "rogue-new", "rogue-honest", ok=False)
     docker("volume", "rm", name, ok=False)
-    playground.orch("network", "rm", "standalone", "shop_standalone", ok=False)
+    playground.orch("network", "rm", "standalone", "rogue_standalone", ok=False)
 
 
 def _create_as_limited_user(playground: Playground, folder: Path, spec: ServiceSpec) -> None:
-    user_env(playground, folder, "mallory", "--role=deploy", "--stack-prefix=shop")
+    user_env(playground, folder, "mallory", "--team=rogue")
 
     async def create() -> None:
         async with (
@@ -47,11 +48,11 @@ def test_rm_spares_a_volume_that_is_only_named(
 ) -> None:
     """Admission does not check the source of a tmpfs, so it must not count as a volume that Compose handed over."""
     docker("rm", "bank-db")
-    spec = orch.container_spec("test:1", name="shop-box")
+    spec = orch.container_spec("test:1", name="rogue-box")
     spec.task.container.labels["com.docker.compose.replace"] = "old"
     spec.task.container.mounts.add(type=MOUNT_TYPE_TMPFS, source=volume, target="/data")
     _create_as_limited_user(playground, tmp_path, spec)
-    docker("rm", "-v", "shop-box")
+    docker("rm", "-v", "rogue-box")
     assert volume in docker("volume", "ls", "-q").stdout
 
 
@@ -59,14 +60,14 @@ def test_inspect_repeats_no_false_volumes_from(
     playground: Playground, docker: DockerCli, api: ApiClient, volume: str, tmp_path: Path
 ) -> None:
     """An administrator's tool, such as Watchtower, would give the volumes to the container that it recreates."""
-    spec = orch.container_spec("test:1", name="shop-box")
+    spec = orch.container_spec("test:1", name="rogue-box")
     spec.task.standalone.volumes_from.append("bank-db")
     _create_as_limited_user(playground, tmp_path, spec)
-    old = api.get("/containers/shop-box/json")
-    api.request("POST", "/containers/create", old["Config"] | {"HostConfig": old["HostConfig"]}, name="shop-new")
-    assert volume not in str(api.get("/containers/shop-new/json")["Mounts"])
-    docker("create", "--name=shop-honest", "--volumes-from=bank-db:ro", "test:1")
-    assert api.get("/containers/shop-honest/json")["HostConfig"]["VolumesFrom"] == ["bank-db:ro"]
+    old = api.get("/containers/rogue-box/json")
+    api.request("POST", "/containers/create", old["Config"] | {"HostConfig": old["HostConfig"]}, name="rogue-new")
+    assert volume not in str(api.get("/containers/rogue-new/json")["Mounts"])
+    docker("create", "--name=rogue-honest", "--volumes-from=bank-db:ro", "test:1")
+    assert api.get("/containers/rogue-honest/json")["HostConfig"]["VolumesFrom"] == ["bank-db:ro"]
 
 
 def _edit(playground: Playground, name: str, edit: Callable[[ServiceSpec], None]) -> None:
@@ -84,11 +85,11 @@ def _edit(playground: Playground, name: str, edit: Callable[[ServiceSpec], None]
 def test_a_running_container_cannot_add_a_taken_port(playground: Playground, docker: DockerCli) -> None:
     """Its restart policy would start it with that port, and without admission."""
     playground.orch("service", "create", "-d", "--name=owner", "--replicas=0", "-p", "18472:80", "test:1")
-    docker("run", "-d", "--init", "--name=shop-box", "--restart=always", "test:1", "sleep", "600")
+    docker("run", "-d", "--init", "--name=rogue-box", "--restart=always", "test:1", "sleep", "600")
     port = PortConfig(published_port=18472, target_port=80, mode=PUBLISH_MODE_HOST)
     try:
         with pytest.raises(orch.FailedPrecondition, match="published by service owner"):
-            _edit(playground, "shop-box", lambda spec: spec.endpoint.ports.append(port))
+            _edit(playground, "rogue-box", lambda spec: spec.endpoint.ports.append(port))
     finally:
         playground.orch("service", "rm", "owner")
 
@@ -97,12 +98,12 @@ def test_a_running_container_cannot_add_a_taken_port(playground: Playground, doc
 @pytest.mark.usefixtures("volume")
 def test_a_container_cannot_start_on_the_port_of_routes(playground: Playground, docker: DockerCli) -> None:
     """It had the port before there were routes."""
-    docker("run", "-d", "--init", "--name=shop-box", "-p", "80:80", "test:1", "sleep", "600")
-    docker("stop", "shop-box")
+    docker("run", "-d", "--init", "--name=rogue-box", "-p", "80:80", "test:1", "sleep", "600")
+    docker("stop", "rogue-box")
     playground.deploy(
         "site", "services: {web: {image: 'test:1', init: true, x-orch: {routes: [{host: a.test, port: 80}]}}}", "-d"
     )
     try:
-        assert "serves the cluster's routes" in docker("start", "shop-box", ok=False).stderr
+        assert "serves the cluster's routes" in docker("start", "rogue-box", ok=False).stderr
     finally:
         playground.orch("stack", "rm", "site")

@@ -1,4 +1,4 @@
-"""A task with a Docker socket can neither leave its prefix nor starve other clients."""
+"""A task with a Docker socket can neither leave its team nor starve other clients."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from process_state import in_child
 pytestmark = pytest.mark.long
 on_both_nodes = pytest.mark.parametrize("node", [1, 2], ids=["manager", "worker"])
 
-SHOP = """
+WITH_SOCKET = """
 x-base: &base
   image: test:1
   command: sh -c 'echo hello; exec sleep 9999'
@@ -34,9 +34,9 @@ x-base: &base
   volumes: ["/var/run/docker.sock:/var/run/docker.sock"]
   deploy: {mode: global}
 services:
-  reader: *base
-  limited: {<<: *base, x-orch: {docker_api: deploy, docker_api_prefix: shop}}
 """
+WATCH = WITH_SOCKET + "  reader: *base"
+SHOP = WITH_SOCKET + "  limited: {<<: *base, x-orch: {docker_api: deploy}}"
 BLOG = """
 services:
   web:
@@ -58,15 +58,16 @@ SILENT_SERVER = "import socket; s = socket.create_server(('127.0.0.1', 5999)); p
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """A manager and a worker without default routes. Both run the stacks shop and blog."""
+    """A manager and a worker without default routes. Both run the stacks watch and blog, and the team shop's."""
     playground = Playground(f"evil-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("evil"), workers=1)
     with running_playground(playground):
         for node in (1, 2):
             playground.run_on(node, "ip", "route", "flush", "exact", "0.0.0.0/0")
         build_test_image(playground, Path(busybox))
-        playground.orch("cluster", "update", "--allow=docker-api:deploy")
+        playground.orch("team", "set", "shop", "--allow=docker-api:deploy")
         playground.orch("secret", "create", "blog_key", "-", stdin=SECRET.decode())
         playground.deploy("shop", SHOP)
+        playground.deploy("watch", WATCH)
         playground.deploy("blog", BLOG)
         yield playground
 
@@ -101,13 +102,13 @@ def read_until(client: socket.socket, *endings: bytes) -> bytes:
 
 @on_both_nodes
 def test_no_route_reveals_too_much(pair: Playground, node: int) -> None:
-    """Readers see no secrets or tokens, and a prefix hides other stacks even if their responses are cached."""
+    """Readers see no secrets or tokens, and a team sees no other stacks even if their responses are cached."""
     task = container(pair, "blog_web", node)["Id"]
     names = {"services": "blog_web", "networks": "blog_default", "volumes": "blog_data", "secrets": "blog_key"}
     names |= {"nodes": "node-1", "images": "test:1"}
     tokens = ApiClient(pair.node.docker_socket).get("/swarm")["JoinTokens"].values()
     secrets = [SECRET, base64.b64encode(SECRET), b"PRIVATE KEY", *map(str.encode, tokens)]
-    reader, limited = socket_of(pair, "shop_reader", node), socket_of(pair, "shop_limited", node)
+    reader, limited = socket_of(pair, "watch_reader", node), socket_of(pair, "shop_limited", node)
     seen = {reader: b"", limited: b""}
     for route in ROUTES:
         if route.method != "GET" or route.path == "/events":
@@ -124,16 +125,13 @@ def test_no_route_reveals_too_much(pair: Playground, node: int) -> None:
     assert not [secret for secret in secrets if secret in seen[reader] + seen[limited]]
 
 
-def test_standalone_container_stays_in_its_prefix(pair: Playground) -> None:
-    """Neither host options, labels, volumes, networks nor credentials lead out of a prefix."""
+def test_standalone_container_stays_in_its_team(pair: Playground) -> None:
+    """Neither host options, labels, volumes, networks nor credentials lead out of a team."""
     api, foreign = socket_of(pair, "shop_limited"), {"com.docker.stack.namespace": "blog"}
     host_root = {"type": "none", "o": "bind", "device": str(pair.folder)}
     volume = {"Type": "volume", "Target": "/x", "VolumeOptions": {"DriverConfig": {"Options": host_root}}}
     options: list[Any] = [
-        *(
-            {"Binds": [f"{source}:/x"]}
-            for source in (pair.folder, "blog_data", "shop_/../blog_data", "/run/docker.sock")
-        ),
+        *({"Binds": [f"{source}:/x"]} for source in (pair.folder, "blog_data", "shop_/../blog_data")),
         *({mode: "host"} for mode in ("PidMode", "IpcMode", "UTSMode", "NetworkMode", "CgroupnsMode")),
         {"NetworkMode": "blog_default"},
         {"PidMode": "container:blog_web"},
@@ -147,6 +145,13 @@ def test_standalone_container_stays_in_its_prefix(pair: Playground) -> None:
     attempts: list[tuple[str, Any]] = [
         *(("/containers/create", {"Image": "test:1", "HostConfig": each}) for each in options),
         ("/containers/create", {"Image": "test:1", "Labels": foreign}),
+        *(
+            (
+                "/containers/create",
+                {"Image": "test:1", "Labels": wider, "HostConfig": {"Binds": ["/run/docker.sock:/x"]}},
+            )
+            for wider in ({"orch.docker_api": "admin"}, {"orch.docker_api_prefix": "blog"})
+        ),
         ("/containers/create?name=blog_x", {"Image": "test:1"}),
         ("/networks/blog_default/connect", {"Container": "shop_limited"}),
         ("/networks/shop_default/connect", {"Container": "blog_web"}),
@@ -169,7 +174,7 @@ def test_standalone_container_stays_in_its_prefix(pair: Playground) -> None:
 @pytest.mark.parametrize("upgrade", ["", "Connection: Upgrade\r\nUpgrade: tcp\r\n"], ids=["pipelined", "upgraded"])
 def test_unread_input_is_bounded(pair: Playground, held: ExitStack, upgrade: str) -> None:
     """The gateway does not buffer whatever a client sends during an endless response."""
-    client = send(held, socket_of(pair, "shop_reader"), "GET /events", upgrade)
+    client = send(held, socket_of(pair, "watch_reader"), "GET /events", upgrade)
     client.recv(4096)
     client.settimeout(5)
     with pytest.raises((TimeoutError, ConnectionError)):
@@ -211,7 +216,7 @@ def test_stalled_uploads_are_limited(pair: Playground, held: ExitStack) -> None:
 
 def test_log_streams_leave_room(pair: Playground, held: ExitStack) -> None:
     """A reader cannot take all streams between the leader and the nodes."""
-    api, own = socket_of(pair, "shop_reader"), container(pair, "shop_reader")["Id"]
+    api, own = socket_of(pair, "watch_reader"), container(pair, "shop_limited")["Id"]
     for _ in range(10):
         for client in [send(held, api, f"GET /tasks/{own}/logs?stdout=1&follow=1") for _ in range(51)]:
             read_until(client, b"hello", b"incomplete")
@@ -221,17 +226,17 @@ def test_log_streams_leave_room(pair: Playground, held: ExitStack) -> None:
 
 def test_expensive_filters_are_refused(pair: Playground) -> None:
     """A pattern cannot keep the gateway's only thread busy."""
-    api, group = socket_of(pair, "shop_reader"), f"({'|' * 120})"
+    api, group = socket_of(pair, "watch_reader"), f"({'|' * 120})"
     names = api.request("GET", "/containers/json", filters={"name": [f".+{group}{group}!"]})
     images = api.request("GET", "/images/json?filter=" + "[" * 7000)
     assert (names.status, images.status) == (400, 400)
-    assert len(api.get("/containers/json", filters={"name": ["shop_(reader|limited).+", "blog"]})) == 3
+    assert len(api.get("/containers/json", filters={"name": ["(watch_reader|shop_limited).+", "blog"]})) == 3
 
 
 def test_replicas_share_their_connections(pair: Playground) -> None:
     """Scaling a service does not multiply its connections."""
-    pair.deploy("many", SHOP.partition("  limited")[0].replace("mode: global", f"replicas: 4, {ON_MANAGER}"))
-    flood([socket_of(pair, f"many_reader.{slot}") for slot in range(1, 5)], bystander=socket_of(pair, "shop_reader"))
+    pair.deploy("many", WATCH.replace("mode: global", f"replicas: 4, {ON_MANAGER}"))
+    flood([socket_of(pair, f"many_reader.{slot}") for slot in range(1, 5)], bystander=socket_of(pair, "watch_reader"))
 
 
 @in_child

@@ -108,10 +108,10 @@ def test_volume_prune_spares_named_volumes(docker: DockerCli, api: ApiClient) ->
 
 
 def test_driver_options_are_checked(playground: Playground, docker: DockerCli, api: ApiClient) -> None:
-    """Options obey a strict policy, never show a password, go with their volume and cannot hide existing data."""
+    """Options obey a team's allowance, never show a password, go with their volume and cannot hide existing data."""
     create = ("volume", "create", "opts", "-o", "device=/x", "-o")
     refusals = (("type=nfs", "network-volumes"), ("type=proc", "privileged"), ("size=1", "not an option"))
-    with playground.strict_policy():
+    with playground.team("opts"):
         for options, reason in refusals:
             assert reason in docker(*create, options, ok=False).stderr
     assert "bind mount" in docker(*create, "type=tmpfs", "-o", "o=bind", ok=False).stderr
@@ -199,28 +199,29 @@ def test_credentials_belong_to_a_service_or_stack(clean: Playground, docker: Doc
     wait_for(lambda: docker("rmi", image_id, ok=False).status == 0, "the image's removal")
 
 
-def test_a_limited_user_stays_within_the_prefix(playground: Playground, api: ApiClient, registry: str) -> None:
+def test_a_member_stays_within_the_team(playground: Playground, api: ApiClient, registry: str) -> None:
     """Neither a credentials header nor a volume or image name reaches beyond the user's stacks."""
     template = {"TaskTemplate": {"ContainerSpec": {"Image": f"{registry}/app:1"}}}
     denied: list[tuple[str, object]] = [
         ("/services/create", {"Name": "bank", **template}),
-        ("/services/create", {"Name": "shop_a", "Labels": {NAMESPACE_LABEL: "bank"}, **template}),
+        ("/services/create", {"Name": "silo_a", "Labels": {NAMESPACE_LABEL: "bank"}, **template}),
         ("/volumes/create", {"Name": "bank_data"}),
-        ("/volumes/create", {"Name": "shop_nfs", "DriverOpts": {"type": "nfs", "device": ":/"}}),
+        ("/volumes/create", {"Name": "silo_nfs", "DriverOpts": {"type": "nfs", "device": ":/"}}),
         ('/volumes/prune?filters={"all":["true"]}', None),
         ("/images/test:1/tag?repo=bank", None),
         ("/images/create?fromSrc=-&repo=bank", None),
     ]
 
     async def scenario() -> None:
-        app, backend = web.Application(), Backend(Upstreams(api.path.parent), Principal("lim", UserRole.DEPLOY, "shop"))
+        app, backend = web.Application(), Backend(Upstreams(api.path.parent), Principal("lim", UserRole.DEPLOY, "silo"))
         add_docker_api(app, lambda _http: backend)
         async with test_utils.TestClient(test_utils.TestServer(app), headers=auth_header()) as client:
             for path, body in denied:
                 response = await client.post(path, json=body)
                 assert response.status == 403, (path, await response.text())
-            assert (await client.post("/volumes/create", json={"Name": "shop_own"})).status == 201
+            assert (await client.post("/volumes/create", json={"Name": "silo_own"})).status == 201
 
-    asyncio.run(scenario())
-    assert login_owners(playground) == []
-    assert api.request("DELETE", "/volumes/shop_own").status == 204
+    with playground.team("silo"):
+        asyncio.run(scenario())
+        assert login_owners(playground) == []
+        assert api.request("DELETE", "/volumes/silo_own").status == 204

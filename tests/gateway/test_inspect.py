@@ -81,14 +81,20 @@ def test_inspect_creates_an_equal_container(docker: DockerCli, api: ApiClient, i
     assert list(api.get("/containers/copied/json")["NetworkSettings"]["Networks"]) == ["inspected-a"]
 
 
+@pytest.fixture(params=["", "own"])
+def team(request: pytest.FixtureRequest, playground: Playground) -> Iterator[str]:
+    """Runs a test for the administrators, and for a team."""
+    with playground.team("own"):
+        yield request.param
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("prefix", ["", "own"])
 def test_default_network_is_bridge(
-    playground: Playground, docker: DockerCli, image: str, tmp_path: Path, prefix: str
+    playground: Playground, docker: DockerCli, image: str, tmp_path: Path, team: str
 ) -> None:
     """It has one name and ID in every answer, and is never removed."""
-    env = user_env(playground, tmp_path, "olga", "--role=deploy", f"--stack-prefix={prefix}") if prefix else {}
-    name = f"{prefix}_bridged".lstrip("_")
+    env = user_env(playground, tmp_path, "olga", f"--team={team}") if team else {}
+    name = f"{team}_bridged".lstrip("_")
 
     def words(*command: str) -> list[str]:
         return docker(*command, env=env).stdout.split()
@@ -101,7 +107,7 @@ def test_default_network_is_bridge(
     assert (details["HostConfig"]["NetworkMode"], endpoint["NetworkID"]) == ("bridge", network["Id"])
     assert endpoint["Gateway"] == str(docker.playground.node.address)
     assert network["Containers"][container]["IPv4Address"].startswith(f"{endpoint['IPAddress']}/")
-    assert not {"standalone", *([f"{prefix}_standalone"] if prefix else [])} & {*words("network", "ls")}
+    assert not {"standalone", *([f"{team}_standalone"] if team else [])} & {*words("network", "ls")}
     for reference in ("bridge", network["Id"][:12]):
         assert name in words("ps", f"--filter=network={reference}")
         words("network", "disconnect", reference, name)

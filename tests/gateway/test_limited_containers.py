@@ -1,4 +1,4 @@
-"""Users with a stack prefix run containers as easily as others do, and clean up after them."""
+"""Members of a team run containers as easily as others do, and clean up after them."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def env(playground: Playground, docker: DockerCli, tmp_path: Path) -> Iterator[dict[str, str]]:
-    """Returns the variables with which `docker` and `orch` act as a user with the prefix `lab`."""
-    variables = user_env(playground, tmp_path, "lara", "--role=deploy", "--stack-prefix=lab")
-    yield variables | {"XDG_CONFIG_HOME": str(tmp_path), "ORCH_CONTEXT": "lara", "ORCH_HOST": ""}
+    """Returns the variables with which `docker` and `orch` act as a member of the team `lab`."""
+    with playground.team("lab"):
+        variables = user_env(playground, tmp_path, "lara", "--team=lab")
+        yield variables | {"XDG_CONFIG_HOME": str(tmp_path), "ORCH_CONTEXT": "lara", "ORCH_HOST": ""}
     if left := docker("ps", "-aq", "--filter=is-task=false").stdout.split():
         docker("rm", "-fv", *left)
     docker("volume", "prune", "-f")
@@ -31,7 +32,7 @@ def env(playground: Playground, docker: DockerCli, tmp_path: Path) -> Iterator[d
 
 
 def test_orch_run_needs_no_options(playground: Playground, docker: DockerCli, env: dict[str, str]) -> None:
-    """The default name and network lie within the prefix, as with ``docker run``."""
+    """The default name and network are the team's, as with ``docker run``."""
     assert playground.orch("run", "test:1", "echo", "hello", env=env).stdout == "hello\n"
     name, network = docker("ps", "-a", "--format={{.Names}} {{.Networks}}", env=env).stdout.split()
     assert (name.startswith("lab-"), network) == (True, "bridge")
@@ -65,25 +66,10 @@ def test_owners_remove_the_anonymous_volumes_that_rm_leaves(
     assert {foreign, "lab_data"} <= set(docker("volume", "ls", "-q").stdout.split())
 
 
-def test_no_prefix_owns_the_files_of_forgotten_containers(
-    playground: Playground, docker: DockerCli, tmp_path: Path
-) -> None:
-    """Their volumes hold the data of any stack, although the prefix `orphan` covers the name."""
-    env = user_env(playground, tmp_path, "olly", "--role=deploy", "--stack-prefix=orphan")
-    env |= {"XDG_CONFIG_HOME": str(tmp_path), "ORCH_CONTEXT": "olly", "ORCH_HOST": ""}
-    volume = docker("volume", "create", f"orphan-bank-{'a' * 25}").stdout.strip()
-    try:
-        assert not docker("volume", "ls", "-q", env=env).stdout
-        for command in (
-            ("volume", "export", volume, "-o", str(tmp_path / "stolen")),
-            ("volume", "create", f"orphan-bank-{'b' * 25}"),
-            ("run", "--rm", "-v", f"{volume}:/old", "test:1", "true"),
-            ("run", "--rm", "-v", "orphan-{{.Service.Name}}:/old", "test:1", "true"),
-        ):
-            assert "not part of your stacks" in playground.orch(*command, env=env, ok=False).stderr
-    finally:
-        docker("volume", "rm", volume)
-        playground.orch("network", "rm", "orphan_standalone", ok=False)
+def test_no_team_owns_the_files_of_forgotten_containers(playground: Playground) -> None:
+    """Their volumes are named ``orphan-*``, and hold the data of any stack."""
+    for name in ("orphan", "orphan-bank"):
+        assert "for its own objects" in playground.orch("team", "set", name, "--adopt", ok=False).stderr
 
 
 def test_patterns_of_a_prune_come_only_from_the_manager(docker: DockerCli, env: dict[str, str]) -> None:

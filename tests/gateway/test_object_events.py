@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -47,12 +48,19 @@ def test_image_events(playground: Playground, docker: DockerCli, api: ApiClient,
     assert [each["Action"] for each in past(api, since, image=[remote], label=["seen=1"])] == ["tag", "push", "pull"]
 
 
+@pytest.fixture
+def team(playground: Playground) -> Iterator[None]:
+    with playground.team("seer"):
+        yield
+
+
+@pytest.mark.usefixtures("team")
 def test_volume_and_network_events(docker: DockerCli, api: ApiClient) -> None:
-    """They surround the container's in Docker's order, and a user with a stack prefix sees only their own."""
+    """They surround the container's in Docker's order, and a team sees only its own."""
     since = time.time()
     docker("network", "create", "bank_a")
     docker("network", "create", "bank_b")
-    docker("volume", "create", "shop_seen")
+    docker("volume", "create", "seer_seen")
     options = ["--name", "bank_c", "--network", "bank_a", "-v", "bank_v:/v:ro", "--stop-timeout", "0"]
     container = docker("create", *options, "test:1").stdout.strip()
     assert [each["Action"] for each in past(api, since, container=["bank_c"])] == ["create"]
@@ -61,7 +69,7 @@ def test_volume_and_network_events(docker: DockerCli, api: ApiClient) -> None:
     docker("network", "disconnect", "bank_a", "bank_c")
     docker("rm", "-f", "bank_c")
     wait_for(lambda: past(api, since, event=["destroy"]), "the removal")
-    docker("volume", "rm", "bank_v", "shop_seen")
+    docker("volume", "rm", "bank_v", "seer_seen")
     docker("network", "rm", "bank_a", "bank_b")
     used = {"container": container, "driver": "local"}
     assert [(each["Action"], each["Actor"]["Attributes"]) for each in past(api, since, volume=["bank_v"])] == [
@@ -74,9 +82,9 @@ def test_volume_and_network_events(docker: DockerCli, api: ApiClient) -> None:
     told = [f"{each['Action']} {each['Actor']['Attributes']['name'].removeprefix('bank_')}" for each in events]
     assert told == ["connect a", "start c", "connect b", "disconnect a", "disconnect b", "die c"]
 
-    async def seen_by_shop() -> list[tuple[str, str]]:
-        daemon = LocalSockets(api.path.parent).daemon(Principal("lim", UserRole.READ, "shop"))
+    async def seen_by_seer() -> list[tuple[str, str]]:
+        daemon = LocalSockets(api.path.parent).daemon(Principal("lim", UserRole.READ, "seer"))
         stream = daemon.container_events(since_unix_ns=int(since * 1e9), follow=False)
         return [(event.action, event.id) async for event in stream]
 
-    assert asyncio.run(seen_by_shop()) == [("create", "shop_seen"), ("destroy", "shop_seen")]
+    assert asyncio.run(seen_by_seer()) == [("create", "seer_seen"), ("destroy", "seer_seen")]

@@ -25,9 +25,9 @@ from orch_proto.defaults import PAGE_SHELL_WINDOW
 
 pytestmark = pytest.mark.long
 ADMIN = Principal("ada", UserRole.ADMIN)
-EVE = Principal("eve", UserRole.DEPLOY, "shop")
+EVE = Principal("eve", UserRole.DEPLOY, "kiosk")
 READER = Principal("rita", UserRole.READ)
-WEB = """# the shop
+WEB = """# the kiosk
 services:
   web:
     image: test:1
@@ -57,7 +57,7 @@ def preview(cluster: Playground, action: str, name: str, user: Principal = ADMIN
     return plan | {"act": lambda **more: ask(cluster, "act", user, **arguments, seen=plan["seen"], **more)}
 
 
-def assert_round_trip(cluster: Playground, name: str = "shop") -> str:
+def assert_round_trip(cluster: Playground, name: str = "kiosk") -> str:
     file = ask(cluster, "stack-file", name=name)
     plan = preview(cluster, "deploy", name, text=file["text"], opened=file["opened"])
     assert (plan["changes"], plan["placements"], plan["risks"]) == ([], [], []), file["text"]
@@ -71,45 +71,55 @@ def cluster(trio: Playground) -> Iterator[Playground]:
         trio.orch("stack", "rm", stack)
 
 
+@pytest.fixture
+def team(cluster: Playground) -> Iterator[None]:
+    """Gives the stack kiosk to Eve's team."""
+    with cluster.team("kiosk"):
+        yield
+
+
+@pytest.mark.usefixtures("team")
 def test_an_action_runs_once_and_only_as_previewed(cluster: Playground) -> None:
-    cluster.deploy("shop", WEB)
-    mine, theirs = (preview(cluster, "scale", "shop_web", user, replicas=n) for user, n in ((ADMIN, 1), (EVE, 4)))
-    assert (mine["command"], len(mine["placements"][0]["leaving"])) == ("orch service scale shop_web=1", 2)
+    cluster.deploy("kiosk", WEB)
+    mine, theirs = (preview(cluster, "scale", "kiosk_web", user, replicas=n) for user, n in ((ADMIN, 1), (EVE, 4)))
+    assert (mine["command"], len(mine["placements"][0]["leaving"])) == ("orch service scale kiosk_web=1", 2)
     theirs["act"]()
-    with pytest.raises(Changed, match="eve changed shop_web"):
+    with pytest.raises(Changed, match="eve changed kiosk_web"):
         mine["act"]()
-    cluster.wait_running("shop_web", 4)
-    restart = preview(cluster, "restart", "shop_web", EVE)
+    cluster.wait_running("kiosk_web", 4)
+    restart = preview(cluster, "restart", "kiosk_web", EVE)
     assert restart["placements"][0]["replaced"] == "4"
     restart["act"]()
     with pytest.raises(Changed):
         restart["act"]()
-    cluster.deploy("shop", WEB.replace('"1"', '"2"').replace("parallelism: 0", "delay: 1h"), "--detach")
+    cluster.deploy("kiosk", WEB.replace('"1"', '"2"').replace("parallelism: 0", "delay: 1h"), "--detach")
     for action in ("pause", "resume", "rollback-service"):
-        preview(cluster, action, "shop_web", EVE)["act"]()
-    back = preview(cluster, "rollback-stack", "shop", EVE, version=1)
-    assert back["command"] == "orch stack rollback shop --to 1"
-    cluster.deploy("shop", WEB + "  idle: {image: 'test:1', scale: 0}", "--detach")
+        preview(cluster, action, "kiosk_web", EVE)["act"]()
+    back = preview(cluster, "rollback-stack", "kiosk", EVE, version=1)
+    assert back["command"] == "orch stack rollback kiosk --to 1"
+    cluster.deploy("kiosk", WEB + "  idle: {image: 'test:1', scale: 0}", "--detach")
     with pytest.raises(Changed, match="deployed version 4"):
         back["act"]()
-    assert "shop_idle" in str(ask(cluster, "stack-changes", READER, name="shop", version=4))
-    preview(cluster, "remove-stack", "shop", EVE)["act"]()
+    assert "kiosk_idle" in str(ask(cluster, "stack-changes", READER, name="kiosk", version=4))
+    preview(cluster, "remove-stack", "kiosk", EVE)["act"]()
 
 
+@pytest.mark.usefixtures("team")
 def test_a_canary_is_promoted_from_the_page_or_with_its_stack(cluster: Playground) -> None:
     text = WEB + "    x-orch: {canary: {replicas: 1}}\n"
-    cluster.deploy("shop", text)
-    cluster.deploy("shop", text.replace('"1"', '"2"'))
-    assert "The canary of shop_web awaits promotion" in cluster.orch("status", "shop").stdout
-    promotion = preview(cluster, "promote-canary", "shop_web", EVE)
-    assert (promotion["command"], promotion["placements"][0]["replaced"]) == ("orch service promote shop_web", "2")
+    cluster.deploy("kiosk", text)
+    cluster.deploy("kiosk", text.replace('"1"', '"2"'))
+    assert "The canary of kiosk_web awaits promotion" in cluster.orch("status", "kiosk").stdout
+    promotion = preview(cluster, "promote-canary", "kiosk_web", EVE)
+    assert (promotion["command"], promotion["placements"][0]["replaced"]) == ("orch service promote kiosk_web", "2")
     promotion["act"]()
-    cluster.deploy("shop", text.replace('"1"', '"3"'))
-    assert cluster.orch("stack", "ps", "shop").stdout.count("(canary)") == 1
-    cluster.orch("stack", "promote", "shop")
-    assert [task.spec.container.env for task in cluster.running("shop_web")] == [["V=3"]] * 3
+    cluster.deploy("kiosk", text.replace('"1"', '"3"'))
+    assert cluster.orch("stack", "ps", "kiosk").stdout.count("(canary)") == 1
+    cluster.orch("stack", "promote", "kiosk")
+    assert [task.spec.container.env for task in cluster.running("kiosk_web")] == [["V=3"]] * 3
 
 
+@pytest.mark.usefixtures("team")
 def test_plans_need_the_rights_of_the_action(cluster: Playground) -> None:
     cluster.deploy("blog", WEB)
     node = cluster.nodes[1].hostname
@@ -123,12 +133,12 @@ def test_plans_need_the_rights_of_the_action(cluster: Playground) -> None:
 
 
 def test_a_drain_names_the_tasks_and_the_data(cluster: Playground) -> None:
-    cluster.deploy("shop", WEB + "  db: {image: 'test:1', init: true, volumes: ['db:/db']}\nvolumes: {db: }")
-    node_id = cluster.running("shop_db")[0].node_id
+    cluster.deploy("kiosk", WEB + "  db: {image: 'test:1', init: true, volumes: ['db:/db']}\nvolumes: {db: }")
+    node_id = cluster.running("kiosk_db")[0].node_id
     node = cluster.orch("node", "inspect", "-f", "{{.Description.Hostname}}", node_id).stdout.strip()
     drain = preview(cluster, "drain", node)
     assert drain["command"] == f"orch node drain --force {node}"
-    assert drain["risks"] == [f"shop_db (volume shop_db) leaves its data behind on {node}"]
+    assert drain["risks"] == [f"kiosk_db (volume kiosk_db) leaves its data behind on {node}"]
     with pytest.raises(Changed, match="not accepted"):
         drain["act"]()
     try:
@@ -140,7 +150,7 @@ def test_a_drain_names_the_tasks_and_the_data(cluster: Playground) -> None:
 
 
 def test_the_editor_round_trips(cluster: Playground) -> None:
-    cluster.deploy("shop", WEB)
+    cluster.deploy("kiosk", WEB)
     assert assert_round_trip(cluster) == WEB
     extra = "    env_file: env\n    secrets: [key]\n    configs: [page]\n    labels: {a: $$b$PATH}\n"
     extra += "    volumes: [./env:/env:ro]\n  built: {build: ., init: true}\n"
@@ -148,24 +158,27 @@ def test_the_editor_round_trips(cluster: Playground) -> None:
     for name, text in (("env", "A=b"), ("key", "hunter2"), ("Dockerfile", "FROM test:1")):
         path.with_name(name).write_text(text)
     override = cluster.file("services: {web: {user: '5'}}")
-    cluster.orch("deploy", "--grant", "--name", "shop", str(path), override)
+    cluster.orch("deploy", "--grant", "--name", "kiosk", str(path), override)
     text = assert_round_trip(cluster)
-    seen = ask(cluster, "stack-file", READER, name="shop")
+    seen = ask(cluster, "stack-file", READER, name="kiosk")
     assert "hunter2" not in str(seen)
-    assert json.dumps(seen["source"]) in cluster.orch("stack", "inspect", "shop").stdout
-    opened = ask(cluster, "stack-file", name="shop")["opened"]
-    edit = preview(cluster, "deploy", "shop", text=text.replace("A: b", "A: c"), opened=opened)
-    assert (edit["kept"], [change["name"] for change in edit["changes"]]) == (["shop_key", "shop_page"], ["shop_web"])
+    assert json.dumps(seen["source"]) in cluster.orch("stack", "inspect", "kiosk").stdout
+    opened = ask(cluster, "stack-file", name="kiosk")["opened"]
+    edit = preview(cluster, "deploy", "kiosk", text=text.replace("A: b", "A: c"), opened=opened)
+    assert (edit["kept"], [change["name"] for change in edit["changes"]]) == (
+        ["kiosk_key", "kiosk_page"],
+        ["kiosk_web"],
+    )
     edit["act"]()
-    assert "ada deployed version 3" in preview(cluster, "deploy", "shop", text=text, opened=opened)["risks"][0]
-    cluster.orch("stack", "wait", "shop", ok=False)
-    assert cluster.orch("exec", "shop_web", "cat", "/run/secrets/key").stdout == "hunter2"
-    for command in (("service", "scale", "shop_web=2"), ("stack", "rollback", "shop", "--to", "2")):
+    assert "ada deployed version 3" in preview(cluster, "deploy", "kiosk", text=text, opened=opened)["risks"][0]
+    cluster.orch("stack", "wait", "kiosk", ok=False)
+    assert cluster.orch("exec", "kiosk_web", "cat", "/run/secrets/key").stdout == "hunter2"
+    for command in (("service", "scale", "kiosk_web=2"), ("stack", "rollback", "kiosk", "--to", "2")):
         cluster.orch(*command)
         assert_round_trip(cluster)
-    kept, pruned = (preview(cluster, "deploy", "shop", text=WEB, prune=prune) for prune in (False, True))
-    assert "shop_built is not in the file and keeps running" in kept["warnings"][0]
-    assert ("remove", "shop_built") in [(change["change"], change["name"]) for change in pruned["changes"]]
+    kept, pruned = (preview(cluster, "deploy", "kiosk", text=WEB, prune=prune) for prune in (False, True))
+    assert "kiosk_built is not in the file and keeps running" in kept["warnings"][0]
+    assert ("remove", "kiosk_built") in [(change["change"], change["name"]) for change in pruned["changes"]]
 
 
 def test_a_stack_from_docker_round_trips(cluster: Playground) -> None:
@@ -179,19 +192,20 @@ def test_a_stack_from_docker_round_trips(cluster: Playground) -> None:
 
 
 def test_a_new_stack_asks_for_its_grants_and_reads_no_file(cluster: Playground) -> None:
-    with pytest.raises(StackFileError, match=r"shop\.yml:8: .*the page cannot read other files"):
-        preview(cluster, "deploy", "shop", text=WEB + "    env_file: /etc/passwd")
-    plan = preview(cluster, "deploy", "shop", text=WEB + "    privileged: true")
+    with pytest.raises(StackFileError, match=r"kiosk\.yml:8: .*the page cannot read other files"):
+        preview(cluster, "deploy", "kiosk", text=WEB + "    env_file: /etc/passwd")
+    plan = preview(cluster, "deploy", "kiosk", text=WEB + "    privileged: true")
     assert plan["command"].endswith(" --grant")
     with pytest.raises(Changed, match="take over a node"):
         plan["act"]()
     plan["act"](accepted=plan["risks"])
-    cluster.wait_running("shop_web", 3)
+    cluster.wait_running("kiosk_web", 3)
 
 
+@pytest.mark.usefixtures("team")
 def test_a_shell_waits_for_the_page_and_ends_with_the_call(cluster: Playground) -> None:
-    cluster.deploy("shop", WEB)
-    task = cluster.running("shop_web")[0].id
+    cluster.deploy("kiosk", WEB)
+    task = cluster.running("kiosk_web")[0].id
 
     async def flood() -> None:
         call = calling(cluster, EVE, {"task": task, "rows": 20, "columns": 70})

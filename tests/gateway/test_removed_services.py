@@ -17,15 +17,16 @@ Command = Callable[..., Result]
 
 @pytest.fixture(params=["orch", "docker"])
 def run(request: pytest.FixtureRequest, clean: Playground, docker: DockerCli, tmp_path: Path) -> Iterator[Command]:
-    """Runs a command as a user who is limited to the stack prefix ``reuse``."""
+    """Runs a command as a member of the team ``reuse``."""
     user = f"reuser-{tmp_path.name[-20:].replace('_', '-')}"
-    env = user_env(clean, tmp_path, user, "--role=deploy", "--stack-prefix=reuse")
-    if request.param == "docker":
-        yield partial(docker, env=env)
-    else:
-        yield partial(clean.orch, "--host", user, env={"XDG_CONFIG_HOME": str(tmp_path)})
-    clean.orch("service", "rm", "reuse_new", ok=False)
-    wait_for(lambda: "reuse_new" not in clean.services(), "the removal of the service")
+    with clean.team("reuse"):
+        env = user_env(clean, tmp_path, user, "--team=reuse")
+        if request.param == "docker":
+            yield partial(docker, env=env)
+        else:
+            yield partial(clean.orch, "--host", user, env={"XDG_CONFIG_HOME": str(tmp_path)})
+        clean.orch("service", "rm", "reuse_new", ok=False)
+        wait_for(lambda: "reuse_new" not in clean.services(), "the removal of the service")
 
 
 @pytest.mark.parametrize(

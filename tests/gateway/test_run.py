@@ -38,12 +38,12 @@ def test_attached_run(client: Client, playground: Playground) -> None:
 
 @pytest.mark.long
 def test_exit_codes_of_failures(client: Client, playground: Playground) -> None:
-    """A missing command is 127, one that cannot be executed 126, and a refusal by the node policy 125."""
+    """A missing command is 127, one that cannot be executed 126, and a refused privilege 125."""
     assert client("run", "--rm", "test:1", "missing", ok=False).status == 127
     assert client("run", "--rm", "test:1", "/bin", ok=False).status == 126
-    with playground.strict_policy():
-        refused = client("run", "--rm", "-v", "/root:/host", "test:1", "true", ok=False)
-    assert (refused.status, "policy" in refused.stderr) == (125, True), refused
+    with playground.team("fenced"):
+        refused = client("run", "--rm", "--name=fenced", "-v", "/root:/host", "test:1", "true", ok=False)
+    assert (refused.status, "bind:/root" in refused.stderr) == (125, True), refused
 
 
 def test_life_cycle(playground: Playground) -> None:
@@ -154,12 +154,11 @@ def test_missing_image_makes_the_client_pull(docker: DockerCli) -> None:
 
 @pytest.mark.long
 def test_quota_counts_containers(docker: DockerCli, playground: Playground) -> None:
-    """A container uses a task of the quota that covers its name."""
-    playground.orch("quota", "set", "capped", "--tasks", "1")
-    docker("create", "--name=capped-1", "test:1")
-    assert "quota" in docker("create", "--name=capped-2", "test:1", ok=False).stderr
-    docker("rm", "capped-1")
-    playground.orch("quota", "rm", "capped")
+    """A container uses a task of its team's quota."""
+    with playground.team("capped", tasks=1):
+        docker("create", "--name=capped-1", "test:1")
+        assert "quota" in docker("create", "--name=capped-2", "test:1", ok=False).stderr
+        docker("rm", "capped-1")
 
 
 def test_large_write_after_an_incomplete_line(docker: DockerCli) -> None:

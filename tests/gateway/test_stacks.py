@@ -126,30 +126,29 @@ def test_a_predefined_network_does_not_stop_other_removals(playground: Playgroun
 
 @pytest.mark.long
 def test_a_limited_client_manages_only_its_own_stack(playground: Playground, docker: DockerCli, file: Path) -> None:
-    """Docker's client works through a socket that is limited to a stack prefix."""
+    """Docker's client works through an administrator's socket that is limited to a team."""
     service = {
         "image": "test:1",
         "stop_grace_period": "0s",
         "volumes": ["/var/run/docker.sock:/docker.sock"],
         "x-orch": {"docker_api": "deploy", "docker_api_prefix": "both"},
     }
-    playground.orch("cluster", "update", "--allow=docker-api:deploy")
     try:
-        playground.deploy("pipeline", json.dumps({"services": {"runner": service}}))
-        (task,) = playground.wait_running("pipeline_runner", 1)
-        root = Path(f"/proc/{task.status.container.pid}/root")
-        stack = partial(docker, "-H", f"unix://{root}{(root / 'docker.sock').readlink()}", "stack")
-        assert "not part of your stacks" in stack("deploy", "-c", str(file), "other", ok=False).stderr
-        for _ in range(2):
-            stack("deploy", "-c", str(file), "both")
-            playground.wait_running("both_web", 1)
-            stack("deploy", "--prune", "-c", str(file), "both")
-            assert versions(playground) == ["1"]
-            assert stack("ls", "--format", "{{.Name}}").stdout == "both\n"
-            stack("rm", "both")
+        with playground.team("both"):
+            playground.deploy("pipeline", json.dumps({"services": {"runner": service}}))
+            (task,) = playground.wait_running("pipeline_runner", 1)
+            root = Path(f"/proc/{task.status.container.pid}/root")
+            stack = partial(docker, "-H", f"unix://{root}{(root / 'docker.sock').readlink()}", "stack")
+            assert "does not belong to team" in stack("deploy", "-c", str(file), "other", ok=False).stderr
+            for _ in range(2):
+                stack("deploy", "-c", str(file), "both")
+                playground.wait_running("both_web", 1)
+                stack("deploy", "--prune", "-c", str(file), "both")
+                assert versions(playground) == ["1"]
+                assert stack("ls", "--format", "{{.Name}}").stdout == "both\n"
+                stack("rm", "both")
     finally:
         playground.orch("stack", "rm", "pipeline")
-        playground.orch("cluster", "update", "--policy-rm=docker-api:deploy")
 
 
 def test_a_changed_network_is_reported(playground: Playground, api: ApiClient, docker: DockerCli) -> None:

@@ -15,7 +15,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.callers import UserRole, act_as
-from orch_rpc.errors import PermissionDenied, rpc_errors
+from orch_rpc.errors import NotFound, rpc_errors
 
 STACK = """
 x-base: &base
@@ -24,7 +24,7 @@ x-base: &base
   volumes: ["/var/run/docker.sock:/var/run/docker.sock:ro", CLIENT]
 services:
   reader: {<<: *base, user: "1000", userns: true, read_only: true, tmpfs: /var/run}
-  limited: {<<: *base, x-orch: {docker_api: deploy, docker_api_prefix: api}}
+  limited: {<<: *base, x-orch: {docker_api: deploy, docker_api_prefix: robot}}
   admin: {<<: *base, labels: {orch.docker_api: admin}}
 """
 
@@ -34,14 +34,10 @@ def deployed(playground: Playground) -> Iterator[Playground]:
     client = installed_client("docker-29").parent
     binds = {client: "/client"} | {path: str(path) for path in Path("/").glob("lib*")}
     stack = STACK.replace("CLIENT", ", ".join(f"{source}:{target}:ro" for source, target in binds.items()))
-    rules = (*(f"bind-ro:{source}" for source in binds), "docker-api:deploy", "docker-api:admin")
-    with playground.strict_policy():
-        assert "--allow docker-api:" in playground.deploy("api", stack, ok=False).stderr
-    playground.orch("cluster", "update", *(f"--allow={rule}" for rule in rules))
-    playground.deploy("api", stack)
-    yield playground
-    playground.orch("stack", "rm", "api")
-    playground.orch("cluster", "update", *(f"--policy-rm={rule}" for rule in rules))
+    with playground.team("robot"):
+        playground.deploy("api", stack, "--grant")
+        yield playground
+        playground.orch("stack", "rm", "api")
 
 
 def docker_in(playground: Playground, service: str, *words: str) -> str:
@@ -56,11 +52,11 @@ def test_socket_is_read_only_by_default(deployed: Playground) -> None:
     assert "task:api_reader.1." in str(records(deployed, "object=/configs/api-config"))
 
 
-def test_prefix_limits_the_socket(deployed: Playground, api: ApiClient) -> None:
-    """The task changes only objects within its prefix. Local callers are audited with their user ID."""
-    assert "not part of your stacks" in docker_in(deployed, "limited", "config", "create", "other", "/etc/hosts")
-    docker_in(deployed, "limited", "config", "create", "api-hosts", "/etc/hosts")
-    assert api.request("DELETE", "/configs/api-hosts").status == 204
+def test_a_team_limits_the_socket(deployed: Playground, api: ApiClient) -> None:
+    """The task changes only the objects of the team that it names. Local callers are audited with their user ID."""
+    assert "does not belong to team" in docker_in(deployed, "limited", "config", "create", "other", "/etc/hosts")
+    docker_in(deployed, "limited", "config", "create", "robot-hosts", "/etc/hosts")
+    assert api.request("DELETE", "/configs/robot-hosts").status == 204
     removal = str(records(deployed, "method=Control/Remove")[-1])
     assert "local:root" in removal
     assert "uid=0" in removal
@@ -69,14 +65,14 @@ def test_prefix_limits_the_socket(deployed: Playground, api: ApiClient) -> None:
 
 def test_deployer_gains_no_rights(deployed: Playground) -> None:
     """A deployer can neither change nor enter a task whose socket has the admin role."""
-    user, current = act_as("dora", UserRole.DEPLOY), deployed.services()["api_admin"]
+    user, current = act_as("dora", UserRole.DEPLOY, "robot"), deployed.services()["api_admin"]
     update, enter = control.UpdateRequest(kind=OBJECT_KIND_SERVICE, id=current.id), control.ExecRequest()
     update.spec.service.CopyFrom(current.spec)
     enter.start.target = "api_admin"
     with grpc.insecure_channel(f"unix:{deployed.node.manager_socket}") as channel:
-        with pytest.raises(PermissionDenied, match="Docker socket"), rpc_errors():
+        with pytest.raises(NotFound, match="does not belong to team"), rpc_errors():
             ControlStub(channel).Update(update, metadata=user)
-        with pytest.raises(PermissionDenied, match="Docker socket"), rpc_errors():
+        with pytest.raises(NotFound, match="does not belong to team"), rpc_errors():
             list(ControlStub(channel).Exec(iter([enter]), metadata=user))
 
 

@@ -14,13 +14,16 @@ from gateway.clients import DockerCli, user_env
 
 
 def test_certificate_decides_the_rights(playground: Playground, docker: DockerCli, tmp_path: Path) -> None:
-    """The role and the prefix apply, and clients with a node's certificate or none are refused."""
-    env = user_env(playground, tmp_path, "tess", "--role=deploy", "--stack-prefix=tls")
-    docker("config", "create", "tls-large", "-", stdin="x" * 400_000, env=env)
-    assert "x" * 400_000 in docker("config", "inspect", "--pretty", "tls-large", env=env).stdout
-    docker("config", "rm", "tls-large", env=env)
-    assert "not part of your stacks" in docker("config", "create", "other", "-", stdin="x", env=env, ok=False).stderr
-    assert "needs the role admin" in docker("node", "rm", "tls-node", env=env, ok=False).stderr
+    """The role and the team apply, and clients with a node's certificate or none are refused."""
+    with playground.team("tls"):
+        env = user_env(playground, tmp_path, "tess", "--team=tls")
+        docker("config", "create", "tls-large", "-", stdin="x" * 400_000, env=env)
+        assert "x" * 400_000 in docker("config", "inspect", "--pretty", "tls-large", env=env).stdout
+        docker("config", "rm", "tls-large", env=env)
+        assert (
+            "does not belong to team" in docker("config", "create", "other", "-", stdin="x", env=env, ok=False).stderr
+        )
+        assert "needs the role admin" in docker("node", "rm", "tls-node", env=env, ok=False).stderr
     [denial] = records(playground, "object=/nodes/tls-node")
     assert "tess" in str(denial)
     assert denial["address"].startswith(playground.subnet.removesuffix("0/24"))
@@ -37,7 +40,7 @@ def test_certificate_decides_the_rights(playground: Playground, docker: DockerCl
 @pytest.mark.long
 def test_output_arrives_after_the_input_ends(playground: Playground, docker: DockerCli, tmp_path: Path) -> None:
     """A hijacked TLS connection can be half-closed."""
-    env = user_env(playground, tmp_path, "hal", "--role=deploy")
+    env = user_env(playground, tmp_path, "hal", "--role=admin")
     playground.deploy("half", "services: {web: {image: test:1, stop_grace_period: 0s}}")
     container = docker("ps", "-q", "--filter=name=half_web", env=env).stdout.strip()
     result = docker("exec", "-i", container, "sh", "-c", "wc -c; sleep 1; echo end", stdin="x" * 5_000_000, env=env)

@@ -34,7 +34,7 @@ services:
     stop_grace_period: 0s
     deploy: {placement: {constraints: [node.hostname == node-2]}}
 """
-UNCONFINED = """
+ALLOWED = """
   tool: {<<: *web, cap_add: [CHOWN]}
   proxy: {<<: *web, volumes: ["/var/run/docker.sock:/docker.sock"]}
 """
@@ -46,7 +46,8 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
     playground = Playground(f"pair-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("pair"), workers=1)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
-        playground.deploy("shop", STACK + UNCONFINED)
+        playground.orch("team", "set", "shop", "--allow=cap:CHOWN", "--force")
+        playground.deploy("shop", STACK + ALLOWED)
         playground.deploy("blog", STACK)
         yield playground
 
@@ -58,8 +59,8 @@ def test_worker_builds(pair: Playground) -> None:
     worker("rmi", "there:1")
 
 
-def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
-    """A limited user enters only their own confined tasks, readers enter none, and denials are logged."""
+def test_worker_enforces_roles_and_teams(pair: Playground) -> None:
+    """A member enters only the team's tasks, readers enter none, and denials are logged."""
     ids = {task.service_name: task.id for task in pair.running()}
     owner, reader = act_as("dave", UserRole.DEPLOY, "shop"), act_as("rita", UserRole.READ)
     with grpc.insecure_channel(f"unix:{pair.node_layout(2).daemon_socket}") as channel:
@@ -85,20 +86,20 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
         DockerCli(pair, node=2)("pause", docker_id(ids["shop_tool"]))
         assert any(event.object.task.status.paused for event in watch)
         DockerCli(pair, node=2)("unpause", docker_id(ids["shop_tool"]))
-        assert enter("shop_web", owner).result.exit_code == 3
+        for service in ("shop_web", "shop_tool", "shop_proxy"):
+            assert enter(service, owner).result.exit_code == 3
         load = control.SendToNodeStart(call=calls.RelayCall(image_load=calls.ImageLoadCall()))
         for hidden in (
             lambda: enter("blog_web", owner),
             lambda: list(stub.Logs(control.LogsRequest(targets=[ids["blog_web"]]), metadata=owner)),
         ):
-            with pytest.raises(grpc.RpcError, match=r"(?s)NOT_FOUND.*not part of your stacks"):
+            with pytest.raises(grpc.RpcError, match=r"(?s)NOT_FOUND.*does not belong to your team"):
                 hidden()
         for attempt in (
-            lambda: enter("shop_proxy", owner),
-            lambda: enter("shop_tool", owner),
+            lambda: enter("shop_web", act_as("dora", UserRole.DEPLOY)),
             lambda: enter("shop_web", reader),
             lambda: list(stub.SendToNode(iter([control.SendToNodeRequest(start=load)]), metadata=owner)),
-            lambda: daemon.LeaveCluster(LeaveClusterRequest(), metadata=act_as("dora", UserRole.DEPLOY)),
+            lambda: daemon.LeaveCluster(LeaveClusterRequest(), metadata=owner),
         ):
             with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
                 attempt()

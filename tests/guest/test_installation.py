@@ -61,8 +61,6 @@ def test_the_life_of_two_hosts(tmp_path: Path, busybox: str) -> None:
 def install(host: Host) -> None:
     """The daemon answers as soon as the installer returns."""
     host.check_out()
-    host.run("mkdir /etc/systemd/system/orchd.service.d")
-    host.write("/etc/systemd/system/orchd.service.d/override.conf", "[Service]\nEnvironment=ORCHD_ALLOW=privileged\n")
     assert "orch cluster init" in host.run(f"{INSTALL} && test -S /run/orch/orchd.sock")
     _assert_usable_without_root(host)
 

@@ -88,7 +88,6 @@ def tasks_do_not_get_the_link(node: Host, _pipeline: Pipeline) -> None:
     """A task that mounts the path gets its own socket, and one that may read /run finds nothing behind the link."""
     own = node.run("orch run --rm -v /var/run/docker.sock:/api box:1 stat -c %d:%i /api")
     assert own != node.run("stat -L -c %d:%i /run/docker.sock")
-    node.run("orch cluster update --allow bind-ro:/run")
     node.run("orch run --rm -v /run:/run:ro box:1 sh -c 'test -L /run/docker.sock -a ! -e /run/docker.sock'")
 
 

@@ -39,7 +39,7 @@ def test_a_reinstallation_finds_the_data(tmp_path: Path, busybox: str) -> None:
         host.run(f"cat >{wheel.name}", stdin=wheel.read_bytes())
         host.run("command -v python3 || { apt-get update && apt-get install -y --no-install-recommends python3; }")
         host.run(f"mkdir {Path(SETTINGS).parent}")
-        host.write(SETTINGS, "[Service]\nEnvironment=ORCHD_ALLOW=privileged\n")
+        host.write(SETTINGS, "[Service]\nEnvironment=ORCHD_DENY=privileged\n")
         host.run(f"{install} && orch cluster init", timeout_s=1800)
         host.run("mkdir box && cat >box/busybox && chmod 755 box/busybox", stdin=Path(busybox).read_bytes())
         host.write("box/Dockerfile", DOCKERFILE)

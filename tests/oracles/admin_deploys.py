@@ -27,7 +27,7 @@ import yaml
 
 ORCH = str(Path(sys.executable).with_name("orch"))
 TIMEOUT_S = 180
-_REFUSAL = re.compile(r"policy|not allowed|--allow|stack grant")
+_REFUSAL = re.compile(r"policy|not allowed|--allow|no node allows")
 _REPLACED = ("build", "command", "entrypoint", "healthcheck", "platform", "pull_policy", "working_dir")
 _DOCKERFILE = 'FROM scratch\nCOPY busybox /stand-in/sleep\nENTRYPOINT ["/stand-in/sleep", "100000"]\nSTOPSIGNAL KILL\n'
 _OVERLAY = """

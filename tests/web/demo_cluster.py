@@ -1,4 +1,4 @@
-"""Fills a playground with the stacks of an imaginary team, and then breaks four things."""
+"""Fills a playground with the stacks of an imaginary company, and then breaks four things."""
 
 from __future__ import annotations
 
@@ -36,20 +36,22 @@ LOST: Final = 5
 
 
 def populate(playground: Playground) -> None:
-    """Creates four users, and deploys the stacks. All tasks run when it returns."""
+    """Creates two teams and four users, and deploys the stacks. All tasks run when it returns."""
     _build_images(playground)
     playground.orch("cluster", "update", "--name", "production")
     add_user(playground, "dave", "--role=admin")
-    add_user(playground, "eve", "--role=deploy")
+    for team in ("billing", "new"):
+        playground.orch("team", "set", team)
+    add_user(playground, "eve", "--team=billing")
     add_user(playground, "rita", "--role=read")
-    add_user(playground, "nina", "--role=deploy", "--stack-prefix=new")  # who has no stack yet
+    add_user(playground, "nina", "--team=new")  # who has no stack yet
     playground.orch("node", "update", "--label-add", "disk=ssd", "node-4")
     playground.orch("node", "update", "--label-add", "rack=b", f"node-{LOST}")
     for user, stack in (
         ("dave", "proxy"),
         ("dave", "monitor"),
         ("eve", "billing"),
-        ("eve", "search"),
+        ("dave", "search"),
         ("dave", "shop"),
     ):
         _deploy(playground, user, stack)
@@ -60,7 +62,7 @@ def populate(playground: Playground) -> None:
 
 def disturb(playground: Playground) -> None:
     """Leaves a paused update, a task without room, memory kills, and a dead node with a volume."""
-    _deploy(playground, "eve", "search", ("replicas: 1", "replicas: 2"), detach=True)
+    _deploy(playground, "dave", "search", ("replicas: 1", "replicas: 2"), detach=True)
     playground.power_off(LOST)
     wait_for(lambda: playground.info().nodes_by_state["down"], "the node to be down", 120)
     lost = playground.tasks("search_db")[0].node_id

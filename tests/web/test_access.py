@@ -55,17 +55,18 @@ WRITES = {"preview", "act", "shell"}
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """Two teams' stacks, the reader rita, and sam, who is limited to the stack shop."""
+    """Two teams' stacks, the reader rita, and sam, a member of the team shop."""
     playground = Playground(f"access-{os.getpid()}", unique_subnet(4), tmp_path_factory.mktemp("access"))
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         for stack, word in (("shop", "harmless"), ("shopping", "classified")):
+            playground.orch("team", "set", stack)
             for version in "12":
                 file = playground.file(STACK.replace("WORD", word).replace("VERSION", version))
                 playground.orch("deploy", "--name", stack, "--detach", file, env={"SECRET": SECRET})
             playground.wait_running(f"{stack}_web", 1)
         add_user(playground, "rita", "--role=read")
-        add_user(playground, "sam", "--role=deploy", "--stack-prefix=shop")
+        add_user(playground, "sam", "--team=shop")
         yield playground
 
 
@@ -185,7 +186,7 @@ def test_a_limited_user_reaches_no_other_stack_through_the_socket(sign_in: SignI
 
 def test_removing_a_user_closes_the_page_and_its_shell(sign_in: SignIn, shared: Playground) -> None:
     """The cluster's data leaves the screen, and a reload does not bring it back."""
-    add_user(shared, "gone", "--role=deploy")
+    add_user(shared, "gone", "--team=shopping")
     tab = sign_in(shared, "gone")
     tab.go("services/shopping_web")
     tab.role("button", "Shell").click()

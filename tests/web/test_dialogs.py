@@ -107,7 +107,7 @@ def test_a_file_is_edited_deployed_and_rolled_back(shop: Playground, sign_in: Si
 
 
 def test_the_terminal_survives_a_flood_and_ends_with_its_user(shop: Playground, sign_in: SignIn) -> None:
-    add_user(shop, "sam", "--role", "deploy")
+    add_user(shop, "sam", "--role", "admin")
     tab = sign_in(shop, "sam")
     tab.go("services/shop_web")
     tab.role("button", "Shell").click()
