@@ -105,6 +105,7 @@ _ANY_NAMESPACE = sum(_NEW_NAMESPACES)
 #: Safe arguments to personality(2): Linux, Linux32, either with UNAME26, and the query value.
 _PERSONALITIES = (0x0, 0x0008, 0x20000, 0x20008, 0xFFFFFFFF)
 _AF_VSOCK = 40  # reaches the hypervisor regardless of network namespaces
+_FAMILY_MASK = 0x3F  # include/linux/socket.h: AF_MAX is below 64
 # include/uapi/linux/fcntl.h: Linux's own commands start with F_SETLEASE, 0x400. F_SETDELEG is 0x410.
 _LEASE, _LEASE_MASK = 0x400, 0x40F
 
@@ -114,9 +115,10 @@ def default_profile() -> dict[str, Any]:
     rules: list[dict[str, Any]] = [
         _allow(f"{_FILES} {_POLLING} {_MEMORY} {_PROCESSES} {_SIGNALS_AND_TIME} {_SOCKETS_AND_IPC}".split()),
         *(_allow(["personality"], _argument("SCMP_CMP_EQ", domain)) for domain in _PERSONALITIES),
-        _allow(["socket"], _argument("SCMP_CMP_NE", _AF_VSOCK)),
-        _refuse(["socket"], _argument("SCMP_CMP_EQ", _AF_VSOCK), code=errno.EAFNOSUPPORT),
-        *_fcntl_without_leases(),
+        *_allow_except(["socket"], 0, _AF_VSOCK, _FAMILY_MASK, code=errno.EAFNOSUPPORT),
+        # Even through a read-only mount, a lease on a file such as /etc/localtime stops every program on the host that
+        # opens it. The error is that of a file system without leases.
+        *_allow_except(["fcntl", "fcntl64"], 1, _LEASE, _LEASE_MASK, code=errno.EINVAL),
     ]
     without_admin = {"caps": ["CAP_SYS_ADMIN"]}
     for call in ("clone", "unshare"):
@@ -141,17 +143,15 @@ def default_profile() -> dict[str, Any]:
     return {"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": errno.ENOSYS, "syscalls": rules}
 
 
-def _fcntl_without_leases() -> list[dict[str, Any]]:
-    """Returns rules that refuse leases and delegations, with the error of a file system that has none.
+def _allow_except(calls: Sequence[str], index: int, value: int, mask: int, *, code: int) -> list[dict[str, Any]]:
+    """Returns rules that allow calls unless the bits `mask` of argument `index` equal `value`.
 
-    Even through a read-only mount, a lease on a file such as /etc/localtime stops every program on the host that opens
-    it. The rules use masks because the kernel ignores the upper half of the command.
+    SCMP_CMP_NE would not do: it compares 64 bits, and the kernel ignores the upper half of an int.
     """
-    calls = ["fcntl", "fcntl64"]
-    bits = (0x1, 0x2, 0x4, 0x8, 0x400)  # every other command differs in one of the mask's bits
+    bits = [1 << shift for shift in range(32) if mask >> shift & 1]  # every other value differs in one of them
     return [
-        _refuse(calls, _argument("SCMP_CMP_MASKED_EQ", _LEASE_MASK, _LEASE, index=1), code=errno.EINVAL),
-        *(_allow(calls, _argument("SCMP_CMP_MASKED_EQ", bit, bit & ~_LEASE, index=1)) for bit in bits),
+        _refuse(calls, _argument("SCMP_CMP_MASKED_EQ", mask, value, index=index), code=code),
+        *(_allow(calls, _argument("SCMP_CMP_MASKED_EQ", bit, bit & ~value, index=index)) for bit in bits),
     ]
 
 

@@ -72,6 +72,19 @@ def test_default_filter_verdicts() -> None:
     assert verdict(admin, MOUNT) == verdict(admin, CLONE3) == verdict(admin, UNSHARE, 0x20000) == ALLOW
 
 
+@pytest.mark.parametrize("ignored", [0, 1 << 32, 1 << 63])
+def test_upper_half_of_an_argument_opens_nothing(ignored: int) -> None:
+    """The kernel ignores the upper half of an int, so a refusal must not depend on it."""
+    program = default_filter(*DEFAULT_CAPABILITIES)
+    for family in range(64):
+        expected = ERRNO | errno.EAFNOSUPPORT if family == 40 else ALLOW
+        assert verdict(program, SOCKET, family | ignored) == expected
+        assert verdict(program, 359, family | ignored, architecture=I386) == expected
+    for call in (CLONE, UNSHARE):
+        assert verdict(program, call, 0x10000000 | ignored) == ERRNO | errno.EPERM
+    assert verdict(program, 135, 0x40000 | ignored) != ALLOW  # personality(ADDR_NO_RANDOMIZE)
+
+
 @pytest.mark.parametrize(("architecture", "fcntl"), [(X86_64, 72), (I386, 55), (I386, 221)])
 def test_only_leases_are_refused_by_fcntl(architecture: int, fcntl: int) -> None:
     """F_SETLEASE and F_SETDELEG fail, whatever the bits that the kernel ignores. Locks and the rest work."""
