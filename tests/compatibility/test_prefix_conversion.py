@@ -22,7 +22,7 @@ from orch_model.access.teams import name_owner
 from orch_model.compatibility import prefix_covers
 from orch_model.volumes.anonymous import anonymous_name
 from orch_proto.dispatcher_pb2 import AssignedPolicy
-from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -173,6 +173,44 @@ def test_what_a_privileged_service_uses_goes_with_it(user: str) -> None:
         assert not state.findings()
     else:
         assert all(state.findings()[f"owner/shop-{each}"].advice.startswith("First change") for each in "abc")
+
+
+@pytest.mark.parametrize("user", ["infra_agent", "blog_web"])
+def test_returning_a_stack_frees_nothing_that_other_owners_use(user: str) -> None:
+    """The team could otherwise replace the image or the data of a privileged service."""
+    state = OldState("shop", "blog")
+    state.service(user, image="shop_base")
+    state.service("tools_agent", **PRIVILEGED, **mounts("shop_scripts"))
+    state.service("infra_backup", **mounts("shop_data"))
+    state.service("shop_web", image="shop_web", **mounts("/srv/shop", "shop_data"))
+    state.convert()
+    state.follow_advice("shop")
+    team = state.teams["shop"]
+    assert (team.reserved_names, team.reserved_images) == (["shop_scripts"], ["shop_base"])
+
+
+def test_a_withheld_stack_keeps_its_names_unless_the_team_uses_one() -> None:
+    """The administrators can then add volumes and images to it. A secret that goes with it is not the team's."""
+    state = OldState("shop")
+    state.add(Secret, "shop_key")
+    state.service("shop_agent", secrets=[{"secret_id": "shop_key"}], **PRIVILEGED)
+    state.service("shop-a_agent", **PRIVILEGED)
+    state.service("shop-b_web", **mounts("shop-a_unrelated"))
+    given = state.convert()
+    assert not name_owner(state.teams, "shop_new")
+    assert given == {"shop-b"}
+    state.follow_advice("shop", "--force")
+
+
+def test_the_version_before_a_failed_release_was_protected() -> None:
+    """A rollback would give the team's config its privileges."""
+    state = OldState("shop")
+    state.add(Config, "shop_script")
+    service = state.service("infra_agent", configs=[{"config_id": "shop_script"}])
+    service.previous_spec.CopyFrom(service.spec)
+    service.previous_spec.task.container.privileges.privileged = True
+    service.outcome = RELEASE_OUTCOME_FAILED
+    assert not state.convert()
 
 
 @pytest.mark.parametrize("shared", ["data", "/srv/data"])

@@ -103,7 +103,7 @@ class Allowance:
     def _used_ports(self, specs: Iterable[Any]) -> set[int]:
         services = [item.spec for item in self._reader.find(Service, team=self._team.name)]
         services += [spec for spec in specs if isinstance(spec, ServiceSpec)]
-        return {port.published_port for spec in services for port in spec.endpoint.ports if port.published_port}
+        return published_ports(services)
 
     def excesses(self, spec: Any) -> Iterator[Excess]:
         """Yields what the spec of a service, network, secret, config or volume has too much."""
@@ -247,12 +247,17 @@ def network_needs(reader: StoreReader, spec: TaskSpec, new_networks: Mapping[str
         yield from required_features(network.spec if network else new_networks.get(attachment.target, NetworkSpec()))
 
 
+def published_ports(specs: Iterable[ServiceSpec]) -> set[int]:
+    """Returns the ports that services have chosen."""
+    return {port.published_port for spec in specs for port in spec.endpoint.ports if port.published_port}
+
+
 def describe_excesses(subject: str, excesses: Iterable[Excess]) -> str:
     """Returns a clause such as "service shop_web uses host-network, port 80"."""
     return f"{subject} uses {', '.join(dict.fromkeys(excess.what for excess in excesses))}"
 
 
-def allowing_command(team: Team, excesses: Sequence[Excess], used_ports: Iterable[int] = ()) -> str:
+def allowing_command(team: Team, excesses: Sequence[Excess], used_ports: Iterable[int]) -> str:
     """Returns the command that allows a team all these things, or an empty string if there is none.
 
     A list of ports replaces the default range, so it includes the `used_ports`.

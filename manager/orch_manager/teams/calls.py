@@ -18,6 +18,7 @@ from orch_manager.teams.stored_specs import fit_service, stored_excesses
 from orch_manager.teams.transfers import (
     Named,
     describe_object,
+    free_reserved_names,
     has_owners_socket,
     reserve,
     set_owner,
@@ -210,9 +211,9 @@ def _adopt(transaction: Transaction, team: Team, kept_names: Collection[str], wh
     # A stack with another name may have defined a volume with one of the team's.
     stack_ids = {item.id for item in named}
     kept += [item for item in transaction.all(Volume) if item.stack_id and item.stack_id not in stack_ids]
-    team.ClearField("reserved_names")
-    team.ClearField("reserved_images")
-    reserve(transaction, team, kept, [item for item in named if item not in kept])
+    given = [item for item in named if item not in kept]
+    free_reserved_names(transaction, team, given)
+    reserve(transaction, team, kept, given)
     return _transfer(transaction, [item for item in candidates if item not in kept], team.name, what)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from orch_manager.state.objects import referenced_ids, used_ids
@@ -83,7 +83,7 @@ def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named])
     ]
 
 
-def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Iterable[Named]) -> None:
+def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Sequence[Named]) -> None:
     """Adds to a team's reserved names what the objects that stay with the administrators need.
 
     Args:
@@ -94,6 +94,7 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Itera
     """
     names, images = set(team.reserved_names), set(team.reserved_images)
     own = {name_of(item) for item in given} - {default_network_name(team.name)}
+    own |= _mounted_volumes(reader, given)
     for item in kept:
         start = f"{name_of(item)}_"
         if isinstance(item, Stack) and not any(name.startswith(start) for name in own):
@@ -109,6 +110,16 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Itera
     team.reserved_images[:] = _fewest_entries(team, images)
 
 
+def free_reserved_names(reader: StoreReader, team: Team, given: Sequence[Named]) -> None:
+    """Frees a team's reserved names. Those that unrelated stacks use stay reserved, unless `given` mounts them."""
+    others = [item for item in top_level_objects(reader) if not starts_with_team(name_of(item), team.name)]
+    used = Team(name=team.name)
+    reserve(reader, used, others, ())
+    names = set(used.reserved_names) - _mounted_volumes(reader, given)
+    team.reserved_names[:] = sorted(name for name in names if is_reserved(name, team.reserved_names))
+    team.reserved_images[:] = [name for name in used.reserved_images if is_reserved(name, team.reserved_images)]
+
+
 def volume_patterns(reader: StoreReader, service: Service) -> set[str]:
     """Returns the names of a service's volumes. One with a placeholder for a task or a node ends there, with "*"."""
     patterns = set()
@@ -122,6 +133,11 @@ def volume_patterns(reader: StoreReader, service: Service) -> set[str]:
             node = NodeFacts.of(reader.get(Node, task.node_id) or Node())
             patterns.update(expand(source, task, node) for source in _volume_sources(task.spec))
     return patterns
+
+
+def _mounted_volumes(reader: StoreReader, items: Iterable[Named]) -> set[str]:
+    services = (member for item in items for member in with_members(reader, item) if isinstance(member, Service))
+    return {pattern for service in services for pattern in volume_patterns(reader, service)}
 
 
 def _volume_sources(task: TaskSpec) -> list[str]:

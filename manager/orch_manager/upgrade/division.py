@@ -35,7 +35,16 @@ from orch_model.compatibility import prefix_covers
 from orch_model.images.image_mounts import all_images
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.volumes.anonymous import creator_key
-from orch_proto.objects_pb2 import Cluster, Config, Secret, Service, Stack, Volume, WithheldObjects
+from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_FAILED,
+    Cluster,
+    Config,
+    Secret,
+    Service,
+    Stack,
+    Volume,
+    WithheldObjects,
+)
 
 #: What 0.1.0 allowed every deployer by default. It protected the services that needed more.
 _DEFAULT_POLICY: Final = (
@@ -125,7 +134,9 @@ class Division:
     def _reserve(self, kept: Sequence[Named]) -> None:
         given = self.given()
         for team in self._teams.values():
-            reserve(self._draft, team, kept, [item for item, owner in given if owner == team.name])
+            # A stack that was withheld earlier gets all its names once the team has lost the last of them.
+            earlier = [self._items[key] for key in self._reasons if self._covered[key] == team.name]
+            reserve(self._draft, team, [*kept, *earlier], [item for item, owner in given if owner == team.name])
 
     def _excesses(self, key: str) -> Iterator[tuple[Named, list[Excess]]]:
         for member in self._members(key):
@@ -138,14 +149,7 @@ class Division:
                 yield member, found
 
     def _own_excesses(self, key: str) -> list[Excess]:
-        found = [excess for _, excesses in self._excesses(key) for excess in excesses]
-        # A spec's privileges are reported only once it may join its networks.
-        if missing := [excess.value for excess in found if excess.option == "--network"]:
-            networks = self._teams[self._covered[key]].networks
-            networks.extend(missing)
-            found += [excess for _, excesses in self._excesses(key) for excess in excesses]
-            del networks[-len(missing) :]
-        return found
+        return [excess for _, excesses in self._excesses(key) for excess in excesses]
 
     def _unfit(self) -> dict[str, str]:
         """Returns why each of the teams' objects that does not fit does not, by ID."""
@@ -228,9 +232,12 @@ def _protected(reader: StoreReader) -> list[Service]:
 
 
 def _privileges(reader: StoreReader, service: Service) -> set[str]:
+    templates = active_templates(reader, service)
+    if service.outcome == RELEASE_OUTCOME_FAILED:  # The next update would roll back to the previous version.
+        templates.append(service.previous_spec.task)
     return {
         rule_for(privilege)
-        for task in active_templates(reader, service)
+        for task in templates
         for privilege in required_by_container(task.container, network_needs(reader, task, {}))
     }
 

@@ -6,12 +6,11 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from orch_manager.admission.allowance import Excess, allowing_command
+from orch_manager.admission.allowance import Excess, allowing_command, published_ports
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.teams.transfers import Named, describe_object, top_level_objects, with_members
 from orch_manager.upgrade.prefixes import is_covered
-from orch_model.access.allowance import lists_port
 from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import Teams, lacks_team, starts_with_team, team_with_name
@@ -20,7 +19,7 @@ from orch_proto.control_pb2 import UpgradeFinding
 from orch_proto.objects_pb2 import Cluster, EndedDenyRule, Node, Service, Stack, WithheldObjects
 from orch_proto.specs_pb2 import Team
 
-_ADOPTION: Final = "It also frees the reserved names that no excepted stack uses: see `orch team inspect` first."
+_ADOPTION: Final = "It also frees the reserved names that no other owner uses: see `orch team inspect` first."
 
 
 def upgrade_findings(reader: StoreReader) -> Iterator[UpgradeFinding]:
@@ -123,20 +122,12 @@ def _how_to_return(
 ) -> tuple[str, str]:
     """Returns the advice and the command that give a group to its team, and leave the `kept` names as they are."""
     needs = [Excess("", need.option, need.value) for need in group.needs if need.option]
-    if any(need.option == "--ports" for need in needs):
-        # A team with a list of ports may publish no others.
-        members = [
-            *reader.find(Service, team=team.name),
-            *(each for item in items for each in with_members(reader, item)),
-        ]
-        ports = {
-            port.published_port for each in members if isinstance(each, Service) for port in each.spec.endpoint.ports
-        }
-        needs += [Excess("", "--ports", str(port)) for port in ports if port and not lists_port(team, port)]
+    members = [*reader.find(Service, team=team.name), *(each for item in items for each in with_members(reader, item))]
+    ports = published_ports(each.spec for each in members if isinstance(each, Service))
     words = ["--adopt", *(word for name in kept for word in ("--except", name))]
     advice = f"The command gives the team {', '.join(map(describe_object, items))}. {_ADOPTION}"
     if not all(need.option for need in group.needs):
         advice = f"First change what no team can be allowed, and what other owners' services rely on. {advice}"
     if unsafe := [need.value for need in needs if need.option == "--allow" and not is_safe_for_team(need.value)]:
         advice += f" Allowing {', '.join(unsafe)} makes its members administrators, so it also needs --force."
-    return advice, f"{allowing_command(team, needs)} {shlex.join(words)}"
+    return advice, f"{allowing_command(team, needs, ports)} {shlex.join(words)}"
