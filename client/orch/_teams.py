@@ -42,7 +42,7 @@ class Teams:
         """Creates or changes a team.
 
         Args:
-            name: the team's name, such as ``shop``. It has the names ``shop``, ``shop-*`` and ``shop_*``.
+            name: the team's name, such as ``shop``. Its stacks are named ``shop``, ``shop-*`` and ``shop_*``.
             edit: changes its allowance in place. It runs again after a concurrent change.
             adopt: give it the administrators' objects that have its names.
             kept: with `adopt`, the stacks and single services that stay with the administrators.

@@ -48,7 +48,7 @@ class ImageScope:
         if "@" in reference:
             return what, "only a registry can assign a digest", "leave out the @ part"
         if "/" in name or "_" not in name or not starts_with_team(name, self.team):
-            why = f"other stacks could run it, and team {self.team} has only the stacks {team_names(self.team)}"
+            why = f"other stacks could run it, and team {self.team} has only the names {team_names(self.team)}"
             return what, why, f"use a name of the form STACK_NAME, such as {self.team}_web:1"
         return None
 

@@ -44,7 +44,7 @@ def starts_with_team(name: str, team: str) -> bool:
 
 def team_names(team: str) -> str:
     """Returns the patterns of a team's names, for messages."""
-    return f"{team}, {team}-* and {team}_*"
+    return f"{team}, {team}-*, {team}_* and {team}.*"
 
 
 def describe_owner(owner: str) -> str:
