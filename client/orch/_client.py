@@ -60,8 +60,7 @@ class Client:
 
     It has a handle for each kind of object: `stacks`, `services`, `jobs`, `tasks`, `containers`, `nodes`, `networks`,
     `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `teams`, `cluster` and `page`.
-    Several
-    asyncio tasks may share a client.
+    Several asyncio tasks may share a client.
     """
 
     def __init__(self, connection: Connection) -> None:

@@ -141,9 +141,10 @@ class Containers:
         """
         request = CreateRequest(spec=Spec(service=spec))
         publish_exposed_ports(request.spec.service)
-        owner = await owner_of_new(self._connection, spec)
         for attachment in request.spec.service.task.networks:
-            attachment.target = await resolve_network(self._connection, attachment.target, owner)
+            if attachment.target == defaults.STANDALONE_NETWORK:  # Finding the owner lists all teams.
+                owner = await owner_of_new(self._connection, spec)
+                attachment.target = await resolve_network(self._connection, attachment.target, owner)
         try:
             with rpc_errors("create the container"):
                 created = await self._connection.control.Create(request)

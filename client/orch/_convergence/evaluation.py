@@ -22,7 +22,7 @@ from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, Service, Task
-from orch_proto.types_pb2 import (
+from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
     TASK_STATE_RUNNING,
@@ -412,7 +412,7 @@ def _newest_failure(tasks: Iterable[Task], slots: set[Slot] | None) -> Task | No
 
 
 def short_name(task: Task) -> str:
-    """Returns a task's name without the stack prefix, such as ``web.2``."""
+    """Returns a task's name without that of its stack, such as ``web.2``."""
     name = slot_name(task)
     stack = task.service_labels.get(NAMESPACE_LABEL, "")
     return name.removeprefix(f"{stack}_") if stack else name

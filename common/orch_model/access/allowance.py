@@ -3,19 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 from orch_model.access.confinement import escalations
-from orch_model.access.privileges import (
-    BIND,
-    BIND_READ_ONLY,
-    DOCKER_API,
-    added_capabilities,
-    covers,
-    required_by_container,
-    split_path,
-)
+from orch_model.access.privileges import BIND, BIND_READ_ONLY, DOCKER_API, all_privileges, is_covered, split_path
 from orch_model.ingress.rules import domain_covers
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec, Team
 
@@ -25,19 +17,14 @@ BASIC_PRIVILEGES: Final = (f"{DOCKER_API}read",)
 
 def allows_privilege(team: Team, privilege: str) -> bool:
     """Returns whether a team may use a privilege in normal form."""
-    return any(covers(rule, privilege) for rule in (*team.privileges, *BASIC_PRIVILEGES))
-
-
-def required_of_team(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
-    """Works like `required_by_container`, but every added capability counts, not only the dangerous ones."""
-    return tuple(dict.fromkeys((*required_by_container(container, network_needs), *added_capabilities(container))))
+    return is_covered(privilege, (*team.privileges, *BASIC_PRIVILEGES))
 
 
 def forbidden_settings(task: TaskSpec) -> Iterator[str]:
     """Yields the settings that no team may use, because `confinement` forbids them and no privilege allows them."""
 
     def needs_privilege(name: str, value: Any) -> bool:
-        return bool(required_of_team(ContainerSpec(**{name: value})))
+        return bool(all_privileges(ContainerSpec(**{name: value})))
 
     copied = copy.deepcopy(task)
     container, rest = task.container, copied.container

@@ -93,13 +93,13 @@ _UNSAFE_DISK_OPTIONS: Final = (
 
 def required_by_task(task: Task) -> tuple[str, ...]:
     """Returns all privileges of a task that its team or its node could withhold."""
-    container, needs = task.spec.container, (need for attachment in task.networks for need in attachment.needs)
-    return tuple(dict.fromkeys((*required_by_container(container, needs), *added_capabilities(container))))
+    return all_privileges(task.spec.container, (need for attachment in task.networks for need in attachment.needs))
 
 
-def added_capabilities(container: ContainerSpec) -> list[str]:
-    """Returns a privilege for each entry of ``cap_add``. `required_by_container` has only the dangerous ones."""
-    return [CAPABILITY + capability_name(name) for name in container.cap_add]
+def all_privileges(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
+    """Works like `required_by_container`, but every added capability counts, not only the dangerous ones."""
+    added = (CAPABILITY + capability_name(name) for name in container.cap_add)
+    return tuple(dict.fromkeys((*required_by_container(container, network_needs), *added)))
 
 
 def required_by_container(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
@@ -187,6 +187,11 @@ def covers(rule: str, privilege: str) -> bool:
         return rule == privilege or (rule == f"{CAPABILITY}ALL" and privilege.startswith(CAPABILITY))
     requested, path = split_path(_writable(privilege) if kind == BIND else privilege)
     return requested == kind and is_below(path, directory)
+
+
+def is_covered(privilege: str, rules: Iterable[str]) -> bool:
+    """Returns whether one of some rules includes a privilege."""
+    return any(covers(rule, privilege) for rule in rules)
 
 
 def first_denied(denied: Collection[str], requested: Iterable[str]) -> str:

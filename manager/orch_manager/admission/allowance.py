@@ -16,17 +16,10 @@ from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.volume_copies import volume_sources
 from orch_manager.store.schema import Kind
 from orch_manager.store.tables import StoreReader
-from orch_model.access.allowance import (
-    allows_host,
-    allows_privilege,
-    forbidden_settings,
-    format_ports,
-    lists_port,
-    required_of_team,
-)
+from orch_model.access.allowance import allows_host, allows_privilege, forbidden_settings, format_ports, lists_port
 from orch_model.access.confinement import escalations
 from orch_model.access.image_scope import image_owner
-from orch_model.access.privileges import ADMIN_SOCKET, required_by_container, required_to_mount
+from orch_model.access.privileges import ADMIN_SOCKET, all_privileges, required_by_container, required_to_mount
 from orch_model.access.risks import fewest_rules, rule_for
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import ADMINISTRATORS, name_owner
@@ -125,7 +118,7 @@ class Allowance:
             if mount.volume.HasField("driver") and self._is_foreign_volume(mount):
                 mount.volume.ClearField("driver")  # An error must not reveal the options of another owner's volume.
         needs = network_needs(self._reader, spec, self._new_networks)
-        yield from self._privileges(required_of_team(spec.container, needs))
+        yield from self._privileges(all_privileges(spec.container, needs))
         yield from _settings(forbidden_settings(spec))
         access = socket_access(spec.container)
         if access is not None and access.team not in ("", self._team.name, self._team.former_prefix):

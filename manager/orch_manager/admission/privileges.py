@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from orch_manager.admission.allowance import network_needs
 from orch_manager.state.owners import all_teams
 from orch_manager.store.tables import StoreReader
-from orch_model.access.privileges import HOW_TO_LIFT, added_capabilities, first_denied, required_by_container
+from orch_model.access.privileges import HOW_TO_LIFT, all_privileges, first_denied, required_by_container
 from orch_model.access.risks import ORDINARY_PRIVILEGES, amounts_to_root, rule_for
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import stated_team
@@ -31,7 +31,8 @@ def check_not_denied(
         PolicyRefusal: it names the privileges.
     """
     for spec in specs:
-        required = _required(reader, spec, new_networks) + added_capabilities(spec.task.container)
+        needs = network_needs(reader, spec.task, new_networks)
+        required = sorted(map(rule_for, all_privileges(spec.task.container, needs)))
         if not required:
             continue
         denied = sorted({first_denied(node.description.denied_privileges, required) for node in reader.all(Node)})

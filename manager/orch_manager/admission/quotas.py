@@ -40,9 +40,8 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str)
         if reason := _missing_limits(team, new.values()):
             raise PolicyRefusal(what, reason, _SET_A_LIMIT, denial=Denial.QUOTA)
         old = {service.id: service for service in reader.find(Service, team=team.name)}
-        if reason := exceeded_reason(
-            team, requested_usage(reader, old.values()), requested_usage(reader, (old | new).values())
-        ):
+        before, after = requested_usage(reader, old.values()), requested_usage(reader, (old | new).values())
+        if reason := exceeded_reason(team, before, after):
             raise PolicyRefusal(
                 what,
                 reason,

@@ -64,9 +64,8 @@ class _Selection:
         A team's filter for another's name searches by owner, so that it reads none of that name's events.
         """
         for key in ("service", "stack"):
-            if (names := self._wanted.get(key)) and all(
-                not self._team or starts_with_team(name, self._team) for name in names
-            ):
+            names = self._wanted.get(key)
+            if names and (not self._team or all(starts_with_team(name, self._team) for name in names)):
                 return key
         if self._team:
             return "owner"

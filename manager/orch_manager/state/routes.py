@@ -49,11 +49,9 @@ def is_ingress(reader: StoreReader, node_id: str) -> bool:
 def route_owner(reader: StoreReader, service: Service) -> Owner:
     """Returns the owner of a stored service's routes."""
     stack = reader.get(Stack, service.stack_id)
-    return (
-        Owner("stack", stack.annotations.name, service.team)
-        if stack
-        else Owner("service", service.spec.annotations.name, service.team)
-    )
+    if stack is None:
+        return Owner("service", service.spec.annotations.name, service.team)
+    return Owner("stack", stack.annotations.name, service.team)
 
 
 class Claims:

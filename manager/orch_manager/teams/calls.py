@@ -138,7 +138,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
 
 def _members(reader: StoreReader, name: str) -> list[str]:
     team = team_of(reader, name)
-    return sorted(user.name for user in cluster_of(reader).users if stated_team(all_teams(reader), user.team) == team)
+    return sorted(user.name for user in cluster_of(reader).users if stated_team({name: team}, user.team))
 
 
 def _admin_specs(reader: StoreReader) -> list[ServiceSpec]:

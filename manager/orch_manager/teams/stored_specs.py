@@ -48,7 +48,8 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
     if not isinstance(item, Service):
         return list(allowance.excesses(item.spec))
     found = [excess for spec in active_specs(item) for excess in allowance.excesses(spec)]
-    found += [excess for task in active_templates(reader, item) for excess in allowance.task_excesses(task)]
+    earlier = (task for task in active_templates(reader, item) if task != item.spec.task)
+    found += [excess for task in earlier for excess in allowance.task_excesses(task)]
     found += [Excess(f"a pod with {name_of(mate)}") for mate in pod_services(reader, item) if mate.team != item.team]
     constraints = tuple(team_of(reader, item.team).constraints)
     for task in open_tasks(reader, item):

@@ -26,9 +26,16 @@ from orch_manager.teams.transfers import (
     volume_patterns,
     with_members,
 )
-from orch_manager.upgrade.prefixes import is_covered, prefix_of, sockets_of
+from orch_manager.upgrade.prefixes import prefix_of, sockets_of
 from orch_model.access.image_scope import image_owner, repository_of
-from orch_model.access.privileges import BIND, BIND_READ_ONLY, paths_overlap, required_by_container, split_path
+from orch_model.access.privileges import (
+    BIND,
+    BIND_READ_ONLY,
+    is_covered,
+    paths_overlap,
+    required_by_container,
+    split_path,
+)
 from orch_model.access.risks import amounts_to_root, rule_for
 from orch_model.access.teams import ADMINISTRATORS, is_reserved, name_owner, team_with_name
 from orch_model.compatibility import prefix_covers

@@ -10,7 +10,7 @@ from orch_manager.admission.allowance import Excess, allowing_command, published
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.teams.transfers import Named, describe_object, top_level_objects, with_members
-from orch_manager.upgrade.prefixes import is_covered
+from orch_model.access.privileges import is_covered
 from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import Teams, lacks_team, starts_with_team, team_with_name

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import product
 
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.teams.stored_specs import active_templates
 from orch_model.access.allowance import format_ports
-from orch_model.access.privileges import covers, first_denied, normalize
+from orch_model.access.privileges import covers, first_denied, is_covered, normalize
 from orch_model.access.task_access import SocketAccess, socket_access
 from orch_model.access.teams import Teams, starts_with_team, stated_name, team_name_problem
 from orch_model.compatibility import USERNS_POLICY, prefix_covers
@@ -118,11 +118,6 @@ def other_ended_rules(reader: StoreReader, teams: Teams) -> Iterator[str]:
                 f"--allow {rule} only on {', '.join(allowing)}: to keep the services that need it there, "
                 f"give them a placement constraint, or run orchd --deny {rule} on the other nodes"
             )
-
-
-def is_covered(privilege: str, rules: Iterable[str]) -> bool:
-    """Returns whether one of some rules includes a privilege."""
-    return any(covers(rule, privilege) for rule in rules)
 
 
 def _allowed_on(node: Node) -> set[str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from orch_compose.export import export_stack
-from orch_model.access.allowance import allows_privilege, required_of_team
-from orch_model.access.privileges import required_by_container
+from orch_model.access.allowance import allows_privilege
+from orch_model.access.privileges import all_privileges, required_by_container
 from orch_proto.specs_pb2 import Team
 from orch_proto.types_pb2 import DeviceRequest
 from unit.compose.loading import container, load, service_problems
@@ -65,5 +65,5 @@ def test_wrong_values_are_refused_with_their_line(text: str, reason: str) -> Non
 
 def test_a_privilege_lifts_only_its_own_restriction() -> None:
     """A team that may use GPUs is still refused other devices."""
-    required = required_of_team(container("devices: [nvidia.com/gpu=0, a.com/tpu=0]"))
+    required = all_privileges(container("devices: [nvidia.com/gpu=0, a.com/tpu=0]"))
     assert [each for each in required if not allows_privilege(Team(privileges=["gpus"]), each)] == ["cdi:a.com/tpu"]
