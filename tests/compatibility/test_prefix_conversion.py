@@ -122,7 +122,7 @@ def test_names_that_only_look_like_the_teams_stay_with_their_owners() -> None:
         (socket("deploy", "shop"), "docker-api:deploy", True),
         ({"endpoint": {"ports": [{"published_port": 443}, {"published_port": 9000}]}}, "port 443", True),
         ({"endpoint": {"routes": [{"host": "shop.test"}]}}, "the host shop.test", True),
-        ({"network": "proxy", **mounts("/srv/shop")}, "network proxy", True),
+        ({"network": "proxy", **mounts("/srv/shop")}, "network proxy, bind:/srv/shop", True),
         (socket("read", ""), "a Docker socket for the whole cluster", False),
         (socket("read", "blog"), "a Docker socket for blog", False),
         (mounts("other"), "volume other", False),
