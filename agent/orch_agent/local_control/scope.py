@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from orch_model.access.teams import Teams, name_owner
+from orch_model.access.teams import TeamsByName, name_owner
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_model.volumes.anonymous import is_anonymous_of
@@ -55,7 +55,7 @@ def is_visible(item: Node | Task | Network | Secret | Config) -> bool:
     return isinstance(item, Node) or current_call().caller.may_see(item.team)
 
 
-def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task], teams: Teams) -> None:
+def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task], teams: TeamsByName) -> None:
     """Filters a result, removing the volumes and tasks that the current caller may not read."""
     if not (team := current_call().caller.team):
         return
@@ -75,12 +75,12 @@ def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task], teams: Team
         usage.ClearField("item_bytes")
 
 
-def has_volume(teams: Teams, team: str, name: str, stack: str) -> bool:
+def has_volume(teams: TeamsByName, team: str, name: str, stack: str) -> bool:
     """Returns whether a team has a volume's name, and that of the stack in its label. Only managers have its record."""
     return name_owner(teams, name) == team == name_owner(teams, stack or name)
 
 
-def is_event_visible(event: ObjectEvent, teams: Teams) -> bool:
+def is_event_visible(event: ObjectEvent, teams: TeamsByName) -> bool:
     """Returns whether the current caller may read an event. Every user may list all of a node's images."""
     caller = current_call().caller
     if event.kind == OBJECT_KIND_IMAGE or caller.may_see(event.team):

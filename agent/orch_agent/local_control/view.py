@@ -12,7 +12,7 @@ from orch_agent.local_control.scope import is_visible
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
-from orch_model.access.teams import Teams
+from orch_model.access.teams import TeamsByName
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
@@ -47,7 +47,7 @@ class LocalView:
     relay: RelayServer
     events: ContainerEventRecorder
     #: Returns the teams, as the leader last sent them.
-    teams: Callable[[], Teams]
+    teams: Callable[[], TeamsByName]
     #: Runs a coroutine until it ends or the agent stops.
     spawn: Callable[[Any], object]
     #: Returns the current assignments.

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from orch_model.access.teams import Teams, has_quota
+from orch_model.access.teams import TeamsByName, has_quota
 from orch_runtime.names import GROUP_PREFIX
 
 
-def group_of(teams: Teams, owner: str) -> str:
+def group_of(teams: TeamsByName, owner: str) -> str:
     """Returns the group for an owner's tasks and builds, or "" if it has no quota."""
     team = teams.get(owner)
     if team is None or not has_quota(team):
@@ -14,7 +14,7 @@ def group_of(teams: Teams, owner: str) -> str:
     return GROUP_PREFIX + (team.former_prefix or team.name)  # tasks of 0.1.0 may still run in the group
 
 
-def group_limits(teams: Teams) -> dict[str, int]:
+def group_limits(teams: TeamsByName) -> dict[str, int]:
     """Returns the memory limit of each group in bytes, or -1 if it has none."""
     limited = filter(has_quota, teams.values())
     return {group_of(teams, team.name): team.memory_bytes if team.HasField("memory_bytes") else -1 for team in limited}

@@ -11,7 +11,7 @@ from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
 from orch._containers.like import spec_like
-from orch._containers.networks import owner_of_new, resolve_network, set_attachment
+from orch._containers.networks import expected_owner, resolve_network, set_attachment
 from orch._images.handle import Images
 from orch._networks import Networks
 from orch._objects import require_lists
@@ -143,7 +143,7 @@ class Containers:
         publish_exposed_ports(request.spec.service)
         for attachment in request.spec.service.task.networks:
             if attachment.target == defaults.STANDALONE_NETWORK:  # Finding the owner lists all teams.
-                owner = await owner_of_new(self._connection, spec)
+                owner = await expected_owner(self._connection, spec)
                 attachment.target = await resolve_network(self._connection, attachment.target, owner)
         try:
             with rpc_errors("create the container"):

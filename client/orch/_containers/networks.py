@@ -21,7 +21,7 @@ from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, Unimplemented
 
 
-async def owner_of_new(connection: Connection, spec: ServiceSpec) -> str:
+async def expected_owner(connection: Connection, spec: ServiceSpec) -> str:
     """Returns who will own a container. An administrator gives it to a team by its name, or by that of its stack."""
     if team := await connection.team():
         return team

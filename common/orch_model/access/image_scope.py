@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from orch_model.access.teams import ADMINISTRATORS, Teams, is_reserved, starts_with_team, team_names, team_with_name
+from orch_model.access.teams import (
+    ADMINISTRATORS,
+    TeamsByName,
+    is_reserved,
+    starts_with_team,
+    team_names,
+    team_with_name,
+)
 from orch_model.images.registries import DEFAULT_REGISTRY
 
 
@@ -56,7 +63,7 @@ class ImageScope:
 UNLIMITED = ImageScope()
 
 
-def image_owner(teams: Teams, reference: str) -> str:
+def image_owner(teams: TeamsByName, reference: str) -> str:
     """Returns who may assign the name of an image."""
     name = repository_of(reference)
     team = team_with_name(teams, name)

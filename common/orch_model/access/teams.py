@@ -16,7 +16,7 @@ from orch_proto.specs_pb2 import Team
 
 ADMINISTRATORS: Final = ""
 #: All teams, by name. Look one up with `get`: indexing a protobuf map adds an entry.
-Teams = Mapping[str, Team]
+TeamsByName = Mapping[str, Team]
 
 _TEAM_NAME: Final = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _NAME_LENGTH: Final = 63
@@ -57,7 +57,7 @@ def is_reserved(name: str, reserved: Iterable[str]) -> bool:
     return any(name.startswith(entry[:-1]) if entry.endswith("*") else name == entry for entry in reserved)
 
 
-def team_with_name(teams: Teams, name: str) -> Team | None:
+def team_with_name(teams: TeamsByName, name: str) -> Team | None:
     """Returns the team that a name starts with, even if that name is reserved. There is at most one."""
     for end in _END_OF_WORD.finditer(name[: _NAME_LENGTH + 1]):
         team = teams.get(name[: end.start()])
@@ -66,7 +66,7 @@ def team_with_name(teams: Teams, name: str) -> Team | None:
     return None
 
 
-def name_owner(teams: Teams, name: str) -> str:
+def name_owner(teams: TeamsByName, name: str) -> str:
     """Returns who has a name."""
     team = team_with_name(teams, name)
     return ADMINISTRATORS if team is None or is_reserved(name, team.reserved_names) else team.name
@@ -77,13 +77,13 @@ def stated_name(stated: str) -> str:
     return stated.rstrip("-_")
 
 
-def stated_team(teams: Teams, stated: str) -> Team | None:
+def stated_team(teams: TeamsByName, stated: str) -> Team | None:
     """Returns the team that a certificate or a socket acts as, or None if what it states fits no team."""
     team = teams.get(stated_name(stated))
     return team if team is not None and stated in (team.name, team.former_prefix) else None
 
 
-def lacks_team(teams: Teams, role: str, stated: str) -> bool:
+def lacks_team(teams: TeamsByName, role: str, stated: str) -> bool:
     """Returns whether a user or a socket of 0.1.0 states what fits no team, or is a deployer and states nothing."""
     return stated_team(teams, stated) is None if stated else role == "deploy"
 

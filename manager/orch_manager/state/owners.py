@@ -10,7 +10,7 @@ from typing import Any
 
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader, cluster_of
-from orch_model.access.teams import ADMINISTRATORS, Teams, default_network_name, name_owner, team_with_name
+from orch_model.access.teams import ADMINISTRATORS, TeamsByName, default_network_name, name_owner, team_with_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import Team
@@ -19,7 +19,7 @@ from orch_proto.specs_pb2 import Team
 Owned = Stack | Service | Task | Network | Secret | Config | Volume
 
 
-def all_teams(reader: StoreReader) -> Teams:
+def all_teams(reader: StoreReader) -> TeamsByName:
     """Returns the cluster's teams."""
     return cluster_of(reader).teams
 

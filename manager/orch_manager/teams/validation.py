@@ -23,7 +23,7 @@ def team_problems(team: Team) -> Iterator[str]:
         if not is_valid_host(domain):
             yield f"{domain!r} is not a valid domain: write '*.example.com' or a host"
     for item in team.ports:
-        if not 0 < item.first <= item.last:
+        if item.first > item.last:  # The range 0-0 allows no port.
             yield f"{item.first}-{item.last} is not a valid port range: write 8000-8099"
     for text in team.constraints:
         try:

@@ -74,11 +74,11 @@ class Division:
         self._draft = PendingState(reader)
         self._draft.set(Cluster, cluster.id, cluster)
         self._items = {item.id: item for item in top_level_objects(reader)}
-        self._covered = {key: team for key, item in self._items.items() if (team := self._covering_team(item))}
+        self._covered = {key: owner for key, item in self._items.items() if (owner := self._covering_team(item))}
         #: Why each withheld object is withheld, by ID.
         self._reasons: dict[str, str] = {}
-        for key, team in self._covered.items():
-            self._assign(key, team)
+        for key, owner in self._covered.items():
+            self._assign(key, owner)
         self._reserve_names_of_others()
         protected = _protected(self._draft)
         for team in self._teams.values():

@@ -13,7 +13,7 @@ from orch_manager.teams.transfers import Named, describe_object, top_level_objec
 from orch_model.access.privileges import is_covered
 from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import socket_access
-from orch_model.access.teams import Teams, lacks_team, starts_with_team, team_with_name
+from orch_model.access.teams import TeamsByName, lacks_team, starts_with_team, team_with_name
 from orch_model.labels import UPGRADE_REVIEWED_LABEL
 from orch_proto.control_pb2 import UpgradeFinding
 from orch_proto.objects_pb2 import Cluster, EndedDenyRule, Node, Service, Stack, WithheldObjects
@@ -48,7 +48,7 @@ def upgrade_findings(reader: StoreReader) -> Iterator[UpgradeFinding]:
         yield from _withheld(reader, cluster)
 
 
-def socket_loss(teams: Teams, service: Service) -> str:
+def socket_loss(teams: TeamsByName, service: Service) -> str:
     """Returns what a service's Docker socket can no longer do, or an empty string."""
     access = socket_access(service.spec.task.container)
     if service.team or access is None or not lacks_team(teams, access.role, access.team):

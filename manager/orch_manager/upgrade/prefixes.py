@@ -11,7 +11,7 @@ from orch_manager.teams.stored_specs import active_templates
 from orch_model.access.allowance import format_ports
 from orch_model.access.privileges import covers, first_denied, is_covered, normalize
 from orch_model.access.task_access import SocketAccess, socket_access
-from orch_model.access.teams import Teams, starts_with_team, stated_name, team_name_problem
+from orch_model.access.teams import TeamsByName, starts_with_team, stated_name, team_name_problem
 from orch_model.compatibility import USERNS_POLICY, prefix_covers
 from orch_proto import defaults
 from orch_proto.objects_pb2 import EndedDenyRule, Network, Node, Service, Stack
@@ -99,7 +99,7 @@ def ended_deny_rules(reader: StoreReader) -> Iterator[EndedDenyRule]:
         yield EndedDenyRule(rule=rule, node_ids=[node.id for node in nodes[rule]], exceptions=exceptions)
 
 
-def other_ended_rules(reader: StoreReader, teams: Teams) -> Iterator[str]:
+def other_ended_rules(reader: StoreReader, teams: TeamsByName) -> Iterator[str]:
     """Describes the other limits that end, each with what replaces it."""
     spec = cluster_of(reader).spec
     if spec.policy.strict:

@@ -1,5 +1,6 @@
 """The agent's checks of bind sources."""
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -168,3 +169,16 @@ def test_the_policy_survives_a_restart_of_the_agent(tmp_path: Path) -> None:
     policy = AssignedPolicy(teams=allowing("bind:/srv").teams)
     TaskRecords(tmp_path / "tasks").set_policy(policy)
     assert TaskRecords(tmp_path / "tasks").policy == policy
+
+
+def test_a_top_level_link_may_lead_an_administrator_to_a_home_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The links are simulated, because a test must not write to the root directory."""
+    links = {"/data": "/home/ann", "/home/ann/planted": "/etc"}
+    with monkeypatch.context() as patch:
+        patch.setattr(os.path, "islink", lambda path: str(path) in links)
+        patch.setattr(os.path, "realpath", lambda path: links.get(str(path), str(path)))
+        patch.setattr(Path, "readlink", lambda path: Path(links[str(path)]))
+        assert check_source("/data", "", NodePolicy(), read_only=False).path == "/home/ann"
+        for source, owner in (("/data/planted", ""), ("/data", "shop")):
+            with pytest.raises(BindRefused, match="a system path"):
+                check_source(source, owner, allowing("bind-ro:/data"), read_only=True)

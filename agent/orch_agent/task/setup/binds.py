@@ -29,7 +29,7 @@ from orch_model.access.privileges import (
     split_path,
 )
 from orch_model.access.risks import amounts_to_root
-from orch_model.access.teams import Teams
+from orch_model.access.teams import TeamsByName
 from orch_model.volumes.short_syntax import PROPAGATIONS
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import Team
@@ -44,7 +44,7 @@ class NodePolicy:
 
     #: The rules of ``orchd --deny``.
     denied: Collection[str] = ()
-    teams: Teams = field(default_factory=dict)
+    teams: TeamsByName = field(default_factory=dict)
     #: The directories that hold the daemon's state, keys and sockets.
     daemon_dirs: Collection[str] = ()
 
@@ -106,7 +106,9 @@ def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool
     privilege = bind_privilege(path, read_only=read_only)
     if first_denied(denied, [privilege]):
         raise BindRefused(f"{privilege}; {HOW_TO_LIFT}")
-    if amounts_to_root(privilege) and not amounts_to_root(BIND + source):
+    # The operator may have made /data a link to a home directory. No container can have done that.
+    is_operators_link = not owner and path == _with_real_top(source)
+    if amounts_to_root(privilege) and not amounts_to_root(BIND + source) and not is_operators_link:
         raise BindRefused(f"{source}: a symbolic link leads to {path}, a system path; mount the target directly")
     # Only a mount that is known to amount to root reaches orch's own files.
     if amounts_to_root(requested) and not read_only:
@@ -120,7 +122,13 @@ def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool
     return BindSource(path, may_write, hidden, may_create=may_write or not owner)
 
 
-def _resolve(source: str, teams: Teams) -> str:
+def _with_real_top(source: str) -> str:
+    """Returns a path in which only the top-level directory is resolved."""
+    parts = Path(source).parts
+    return str(Path(os.path.realpath(Path(*parts[:2])), *parts[2:]))
+
+
+def _resolve(source: str, teams: TeamsByName) -> str:
     """Returns a path without links. A link in a directory that a team can write to must not lead out of that."""
     writable = [directory for team in teams.values() for directory in _writable_directories(team)]
     done, names, links = "/", list(Path(source).parts), 0
@@ -139,7 +147,7 @@ def _resolve(source: str, teams: Teams) -> str:
     return done
 
 
-def _check_team_path(source: str, path: str, owner: str, teams: Teams, *, read_only: bool) -> None:
+def _check_team_path(source: str, path: str, owner: str, teams: TeamsByName, *, read_only: bool) -> None:
     """Checks that a resolved path is still in the team's directory, which may be a link, and in no other team's."""
     allowed = [
         item for item, writes in directories_of(teams[owner]) if is_below(source, item) and (writes or read_only)
