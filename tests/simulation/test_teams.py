@@ -10,6 +10,7 @@ import pytest
 
 from orch_manager.state.owners import all_teams
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.volumes.anonymous import anonymous_name
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Secret, Service, Task
@@ -28,6 +29,18 @@ def mounting(name: str, *sources: str, stack_name: str = "shop") -> ServiceSpec:
         kind = types.MOUNT_TYPE_BIND if source.startswith("/") else types.MOUNT_TYPE_VOLUME
         spec.task.container.mounts.add(type=kind, source=source, target=f"/mount{number}")
     return spec
+
+
+def container(name: str, *sources: str) -> ServiceSpec:
+    spec = ServiceSpec(annotations={"name": name}, standalone_state=types.TASK_STATE_RUNNING)
+    spec.task.container.CopyFrom(mounting("box", *sources).task.container)
+    spec.task.standalone.SetInParent()
+    spec.mode.replicated.replicas = 1
+    return spec
+
+
+async def remove_team(cluster: TeamCluster) -> Any:
+    return await cluster.call(LOCAL, "RemoveTeam", control.RemoveTeamRequest(name="shop", force=True))
 
 
 async def set_team(cluster: TeamCluster, name: str = "shop", **fields: Any) -> Any:
@@ -208,6 +221,77 @@ async def test_an_open_socket_does_not_change_its_owner(cluster: TeamCluster) ->
     await cluster.deploy(LOCAL, stack(mounting("proxy", "/var/run/docker.sock")))
     with pytest.raises(FailedPrecondition, match="Docker socket"):
         await set_team(cluster, adopt=True)
+
+
+@simulated
+async def test_no_socket_of_a_team_passes_to_the_administrators(cluster: TeamCluster) -> None:
+    """Neither one that names the team, nor one that the service's rollback would open for the whole cluster."""
+    await set_team(cluster)
+    named, plain = mounting("a", "/var/run/docker.sock"), mounting("b", "/var/run/docker.sock")
+    named.task.container.docker_api_prefix = "shop"
+    for services in ((named, plain), (named, mounting("b"))):
+        await cluster.deploy(DEPLOYER, stack(*services))
+        await asyncio.sleep(30)
+    with pytest.raises(FailedPrecondition, match="shop_a has a Docker socket"):
+        await remove_team(cluster)
+    await cluster.deploy(DEPLOYER, stack(mounting("b")), prune=True)
+    await asyncio.sleep(30)
+    assert "review" in (await remove_team(cluster)).warnings[0]
+    with pytest.raises(FailedPrecondition, match="no previous"):
+        await cluster.update(LOCAL, "shop_b", rollback=True)
+
+
+@simulated
+async def test_an_anonymous_volume_stays_with_its_creator(cluster: TeamCluster) -> None:
+    """A container with another one's volumes does not bring them into a team. The reverse gets a warning."""
+    created = await cluster.create(LOCAL, service=container("db"))
+    await cluster.create(LOCAL, service=container("shop-backup", anonymous_name(created.object.service.id, "/data")))
+    with pytest.raises(FailedPrecondition, match="shop-backup uses volume anon-"):
+        await set_team(cluster, adopt=True)
+    await set_team(cluster, adopt=True, kept=["shop-backup"])
+    created = await cluster.create(DEPLOYER, service=container("shop-db"))
+    volume = anonymous_name(created.object.service.id, "/data")
+    (warning,) = (await cluster.create(LOCAL, service=container("backup", volume))).warnings
+    assert f"team shop control volume {volume}" in warning
+
+
+@simulated
+async def test_every_run_of_an_adopted_container_must_fit(cluster: TeamCluster) -> None:
+    """A copy that names an earlier run gets the mounts of that run."""
+    await cluster.create(LOCAL, service=container("shop-db", "bank_data"))
+    await asyncio.sleep(10)
+    spec = container("shop-db")
+    spec.task.force_update = 1
+    await cluster.update(LOCAL, "shop-db", spec={"service": spec})
+    await asyncio.sleep(30)
+    with pytest.raises(FailedPrecondition, match="uses volume bank_data"):
+        await set_team(cluster, adopt=True)
+
+
+@simulated
+async def test_a_teams_file_takes_no_name_that_others_rely_on(cluster: TeamCluster) -> None:
+    """Even if an administrator deploys it, it gets no name of another team, and no other owner's default network."""
+    await set_team(cluster)
+    await set_team(cluster, "blog")
+    for name in ("standalone", "blog_standalone"):
+        spec = stack(mounting("web"))
+        spec.networks.add().annotations.name = name
+        with pytest.raises(PermissionDenied, match=f"network {name} uses a name of"):
+            await cluster.deploy(LOCAL, spec)
+    secret = {"annotations": {"name": "blog_key", "labels": {NAMESPACE_LABEL: "shop"}}, "data": b"one"}
+    with pytest.raises(PermissionDenied, match="a name of team blog"):
+        await cluster.create(LOCAL, secret=secret)
+
+
+@simulated
+async def test_a_directory_is_taken_away_with_a_warning(cluster: TeamCluster) -> None:
+    """Nodes distrust the links in a directory only while a team can write to it."""
+    await set_team(cluster, privileges=["bind:/srv/shop/a", "bind-ro:/srv/docs"])
+    assert not (await set_team(cluster, privileges=["bind:/srv/shop"])).warnings
+    (narrowed,) = (await set_team(cluster, privileges=["bind:/srv/shop/a"])).warnings
+    (removed,) = (await remove_team(cluster)).warnings
+    assert narrowed.endswith("find /srv/shop/ -type l")
+    assert removed.endswith("find /srv/shop/a/ -type l")
 
 
 @simulated

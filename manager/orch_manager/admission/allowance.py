@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from orch_manager.state.owners import all_teams, may_join, owner_by_name, owner_of, team_of
+from orch_manager.state.owners import OWNED_KINDS, all_teams, may_join, owner_by_name, owner_of, team_of
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.volume_copies import volume_sources
 from orch_manager.store.schema import Kind
@@ -22,7 +22,7 @@ from orch_model.access.image_scope import image_owner
 from orch_model.access.privileges import ADMIN_SOCKET, all_privileges, required_by_container, required_to_mount
 from orch_model.access.risks import fewest_rules, rule_for
 from orch_model.access.task_access import socket_access
-from orch_model.access.teams import ADMINISTRATORS, name_owner
+from orch_model.access.teams import ADMINISTRATORS, describe_owner, name_owner
 from orch_model.images.image_mounts import all_images
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
@@ -32,7 +32,7 @@ from orch_model.services.secret_variables import secret_references
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.drivers import FileSystem, is_local_driver
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Volume
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec, Team, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount, NetworkAttachmentConfig, PortConfig
 from orch_rpc.authorization import current_call
@@ -80,7 +80,7 @@ class Allowance:
         """
         if not self._team.name:
             return
-        found = {_mention(spec): excesses for spec in specs if (excesses := list(self.excesses(spec)))}
+        found = {_mention(spec): excesses for spec in specs if (excesses := [*self.excesses(spec), *self._name(spec)])}
         if not found:
             return
         everything = [excess for excesses in found.values() for excess in excesses]
@@ -92,6 +92,14 @@ class Allowance:
         raise PermissionDenied(
             what, f"it exceeds what team {self._team.name} may use: {why}", advice, denial=everything[0].denial
         )
+
+    def _name(self, spec: Any) -> Iterator[Excess]:
+        """Checks an object's own name. An administrator may give it any that no other owner relies on."""
+        kind, name = OWNED_KINDS[type(spec)], spec.annotations.name
+        owner = owner_by_name(self._reader, kind, name)
+        is_default_network = kind is Network and name == defaults.STANDALONE_NETWORK
+        if owner != self._team.name and (owner != ADMINISTRATORS or is_default_network):
+            yield Excess(f"a name of {describe_owner(owner)}")
 
     def _used_ports(self, specs: Iterable[Any]) -> set[int]:
         services = [item.spec for item in self._reader.find(Service, team=self._team.name)]
@@ -216,13 +224,9 @@ class Allowance:
         return mount.type == MOUNT_TYPE_VOLUME and bool(mount.source) and not self._has_volume(mount.source)
 
     def _has_volume(self, source: str) -> bool:
-        if key := creator_key(source):
-            # An anonymous volume passes from one container to the next.
-            containers = filter(is_standalone, self._reader.find(Service, team=self._team.name))
-            return any(item.id == key or source in volume_sources(item.spec.task) for item in containers)
         start, placeholder, _ = source.partition("{{")
         if not placeholder:
-            return self._has_name(Volume, source)
+            return volume_owner(self._reader, source) == self._team.name
         # A placeholder can expand to anything, so the team must have every name that starts like this one.
         return (
             name_owner(all_teams(self._reader), source) == self._team.name
@@ -231,6 +235,17 @@ class Allowance:
                 item.team == self._team.name for item in self._reader.all(Volume) if name_of(item).startswith(start)
             )
         )
+
+
+def volume_owner(reader: StoreReader, name: str) -> str:
+    """Returns who owns a volume. An anonymous one outlasts its creator, and passes from one container to the next."""
+    key = creator_key(name)
+    if not key:
+        return owner_by_name(reader, Volume, name)
+    if creator := reader.get(Service, key) or reader.get(Task, key):
+        return creator.team
+    containers = (item for item in reader.all(Service) if item.team and is_standalone(item))
+    return next((item.team for item in containers if name in volume_sources(item.spec.task)), ADMINISTRATORS)
 
 
 def network_needs(reader: StoreReader, spec: TaskSpec, new_networks: Mapping[str, NetworkSpec]) -> Iterator[str]:

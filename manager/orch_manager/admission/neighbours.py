@@ -5,9 +5,10 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 
+from orch_manager.admission.allowance import volume_owner
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state.objects import used_ids
-from orch_manager.state.owners import all_teams, owner_by_name
+from orch_manager.state.owners import all_teams
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.allowance import directories_of
@@ -19,7 +20,7 @@ from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.services.modes import mention
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Volume
+from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
 from orch_rpc.errors import PermissionDenied
@@ -94,7 +95,7 @@ def _used_things(reader: StoreReader, spec: ServiceSpec) -> Iterator[tuple[str, 
         yield image_owner(teams, source.image), f"image {source.image}"
     for mount in container.mounts:
         if mount.type == MOUNT_TYPE_VOLUME and mount.source:
-            yield owner_by_name(reader, Volume, mount.source), f"volume {mount.source}"
+            yield volume_owner(reader, mount.source), f"volume {mount.source}"
         elif mount.type == MOUNT_TYPE_BIND:
             for team in teams.values():
                 for path, may_write in directories_of(team):

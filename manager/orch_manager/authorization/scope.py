@@ -9,12 +9,12 @@ Each check resolves references exactly as its handler does. Handlers that resolv
 from __future__ import annotations
 
 import contextvars
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.ownership import not_shared, out_of_scope
-from orch_manager.state.owners import may_join, owner_by_name, owner_of, stack_label, team_of
+from orch_manager.state.owners import OWNED_KINDS, may_join, owner_by_name, owner_of, stack_label, team_of
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
@@ -23,20 +23,13 @@ from orch_model.access.confinement import escalations
 from orch_model.volumes.anonymous import creator_key
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Volume
-from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec, VolumeSpec
+from orch_proto.specs_pb2 import StackSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
 
 _Result = TypeVar("_Result")
-_KINDS: Final[Mapping[type, Kind]] = {
-    ServiceSpec: Service,
-    NetworkSpec: Network,
-    SecretSpec: Secret,
-    ConfigSpec: Config,
-    VolumeSpec: Volume,
-}
 #: The handlers of these methods return only visible objects (see `ownership`).
 _FILTERED: Final = (
     "Control/Get",
@@ -222,7 +215,7 @@ class TeamScope:
 
     def _definition(self, team: str, spec: Any) -> None:
         """Checks what decides the owner of an object: its name and its stack."""
-        kind = _KINDS.get(type(spec))
+        kind = OWNED_KINDS.get(type(spec))
         if kind is None:
             raise out_of_scope(team, "nodes or the cluster")
         self._require_names(team, kind, [spec.annotations.name])

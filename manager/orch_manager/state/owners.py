@@ -6,17 +6,26 @@ of its name. Only `orch_manager.teams` changes an owner afterwards.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Final
 
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.access.teams import ADMINISTRATORS, TeamsByName, default_network_name, name_owner, team_with_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
-from orch_proto.specs_pb2 import Team
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, Team, VolumeSpec
 
 #: The objects that a team can own.
 Owned = Stack | Service | Task | Network | Secret | Config | Volume
+#: The kind of object that each spec of a team describes.
+OWNED_KINDS: Final[Mapping[type, Kind]] = {
+    ServiceSpec: Service,
+    NetworkSpec: Network,
+    SecretSpec: Secret,
+    ConfigSpec: Config,
+    VolumeSpec: Volume,
+}
 
 
 def all_teams(reader: StoreReader) -> TeamsByName:

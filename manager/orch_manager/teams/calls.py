@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterable, Sequence
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from orch_manager.admission.allowance import describe_excesses
+from orch_manager.admission.allowance import Excess, describe_excesses
 from orch_manager.admission.neighbours import reliance_warnings
 from orch_manager.admission.quotas import check_new_quota, requested_usage
 from orch_manager.state.owners import all_teams, team_of
@@ -14,7 +15,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_manager.teams.stored_specs import fit_service, stored_excesses
+from orch_manager.teams.stored_specs import drop_rollback_target, fit_service, stored_excesses
 from orch_manager.teams.transfers import (
     Named,
     describe_object,
@@ -28,9 +29,11 @@ from orch_manager.teams.transfers import (
     with_members,
 )
 from orch_manager.teams.validation import overlaps, team_problems
+from orch_model.access.allowance import allows_privilege, directories_of
 from orch_model.access.image_scope import ImageScope, repository_of
-from orch_model.access.privileges import normalize
+from orch_model.access.privileges import BIND, normalize
 from orch_model.access.risks import is_safe_for_team
+from orch_model.access.task_access import socket_access
 from orch_model.access.teams import ADMINISTRATORS, starts_with_team, stated_team
 from orch_model.images.image_mounts import all_images
 from orch_proto import defaults
@@ -106,6 +109,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     change.warnings.extend(
         text for text in reliance_warnings(transaction, _admin_specs(transaction)) if text not in warned
     )
+    change.warnings.extend(_link_warnings(old, team))
     return change
 
 
@@ -128,10 +132,20 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
         raise FailedPrecondition(what, f"it has {_listed(map(describe_object, running))}", advice)
     services = transaction.find(Service, team=name)
     change = TeamChange(transferred=_transfer(transaction, owned, ADMINISTRATORS, what))
+    if running:
+        change.warnings.append(
+            f"no allowance limits the services of team {name} now, and its members chose their images and settings: "
+            "review them before you change them or roll them back"
+        )
+    change.warnings.extend(_link_warnings(team_of(transaction, name), Team()))
     cluster = transaction.edit(Cluster, cluster_of(transaction).id)
     del cluster.teams[name]
     transaction.update(cluster)
     for service in services:
+        if socket_access(service.previous_spec.task.container):  # It would now read the whole cluster.
+            edited = transaction.edit(Service, service.id)
+            change.warnings.append(drop_rollback_target(edited, [Excess("a Docker socket")]))
+            transaction.update(edited)
         fit_service(transaction, transaction.edit(Service, service.id))
     return change
 
@@ -186,6 +200,16 @@ def _check_risks(team: Team, old: Team, what: str, *, force: bool) -> list[str]:
         advice = "run what needs it in a stack that is not the team's, or add --force if you trust them that far"
         raise FailedPrecondition(what, risk, advice)
     return [risk]
+
+
+def _link_warnings(old: Team, team: Team) -> Iterator[str]:
+    """Warns of each writable directory that a team loses. Nodes cannot tell its links from an administrator's."""
+    for path, may_write in directories_of(old):
+        if may_write and not allows_privilege(team, BIND + path):
+            yield (
+                f"bind mounts now follow any symbolic links that team {old.name} has left in {path}; "
+                f"check them on each node: find {shlex.quote(path + '/')} -type l"
+            )
 
 
 def _existing(reader: StoreReader, team: str) -> set[str]:

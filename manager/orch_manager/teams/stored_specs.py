@@ -8,7 +8,6 @@ from orch_manager.state import task_states
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
-from orch_manager.state.task_states import last_placed
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -29,8 +28,7 @@ def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
 def open_tasks(reader: StoreReader, service: Service) -> list[Task]:
     """Returns the tasks that run, may still run, or have a stopped container whose files a user can reach."""
     tasks = reader.find(Task, service_id=service.id)
-    last_run = last_placed(tasks) if is_standalone(service) else None
-    return [task for task in tasks if task is last_run or not task_states.is_terminal(task)]
+    return [task for task in tasks if (is_standalone(task) and task.node_id) or not task_states.is_terminal(task)]
 
 
 def active_templates(reader: StoreReader, service: Service) -> list[TaskSpec]:
@@ -59,6 +57,14 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
     return list(dict.fromkeys(found))
 
 
+def drop_rollback_target(service: Service, excesses: list[Excess]) -> str:
+    """Removes a service's previous version, in place, and returns the warning."""
+    service.ClearField("previous_spec")
+    service.previous_spec_version = 0
+    why = describe_excesses("its previous version", excesses)
+    return f"service {name_of(service)} can no longer be rolled back: {why}"
+
+
 def fit_service(transaction: Transaction, service: Service) -> list[str]:
     """Gives a service its owner's constraints, and drops a rollback target that does not fit. Returns warnings.
 
@@ -69,10 +75,7 @@ def fit_service(transaction: Transaction, service: Service) -> list[str]:
     if service.HasField("previous_spec"):
         set_team_constraints(edited.previous_spec.task, team)
         if service.team and (excesses := list(Allowance(transaction, service.team).excesses(service.previous_spec))):
-            edited.ClearField("previous_spec")
-            edited.previous_spec_version = 0
-            why = describe_excesses("its previous version", excesses)
-            warnings.append(f"service {name_of(service)} can no longer be rolled back: {why}")
+            warnings.append(drop_rollback_target(edited, excesses))
     if edited != service:
         transaction.update(edited)
     for task in transaction.find(Task, service_id=service.id):

@@ -63,7 +63,7 @@ def set_owner(transaction: Transaction, item: Named, owner: str) -> None:
 def has_owners_socket(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service has a Docker socket whose rights are those of its owner. An open one keeps them."""
     sockets = (socket_access(task.container) for task in active_templates(reader, service))
-    return any(access is not None and not access.team for access in sockets)
+    return any(access is not None and (service.team or not access.team) for access in sockets)
 
 
 def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named]) -> list[Named]:
