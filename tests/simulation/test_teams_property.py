@@ -172,6 +172,7 @@ async def play(seed: int) -> Counter[str]:
                     assert dict(all_teams(store)) == teams
                     assert changed_owners(written) <= ({team} if role is UserRole.DEPLOY and team else set())
                 note_known(store, known)
+                note_adopted(before, after, known)
                 if team or role is UserRole.DEPLOY:
                     assert error or team in teams
                     hidden = {mark for item in before.values() for mark in marks(item)} - known[team or "nobody"]
@@ -197,6 +198,14 @@ def note_known(store: StoreReader, known: defaultdict[str, set[str]]) -> None:
         for network in store.all(Network):
             if network.spec.ingress or name_of(network) in team.networks:
                 known[team.name].update((network.id, network.stack_id))
+
+
+def note_adopted(before: dict[str, Any], after: dict[str, Any], known: defaultdict[str, set[str]]) -> None:
+    """An adopted stack brings its history, which has the IDs of what its earlier versions used."""
+    for item in after.values():
+        if isinstance(item, Stack) and item.team != before.get(item.id, item).team:
+            data = item.SerializeToString()
+            known[item.team].update(key for key in before if key.encode() in data)
 
 
 def changed_owners(events: list[Any]) -> set[str]:
