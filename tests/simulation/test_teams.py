@@ -288,7 +288,9 @@ async def test_a_directory_is_taken_away_with_a_warning(cluster: TeamCluster) ->
     """Nodes distrust the links in a directory only while a team can write to it."""
     await set_team(cluster, privileges=["bind:/srv/shop/a", "bind-ro:/srv/docs"])
     assert not (await set_team(cluster, privileges=["bind:/srv/shop"])).warnings
-    (narrowed,) = (await set_team(cluster, privileges=["bind:/srv/shop/a"])).warnings
+    with pytest.raises(FailedPrecondition, match="may have made /srv/shop/a a symbolic link"):
+        await set_team(cluster, privileges=["bind-ro:/srv/shop/a"])
+    (narrowed,) = (await set_team(cluster, privileges=["bind:/srv/shop/a"], force=True)).warnings
     (removed,) = (await remove_team(cluster)).warnings
     assert narrowed.endswith("find /srv/shop/ -type l")
     assert removed.endswith("find /srv/shop/a/ -type l")

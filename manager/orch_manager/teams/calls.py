@@ -31,7 +31,7 @@ from orch_manager.teams.transfers import (
 from orch_manager.teams.validation import overlaps, team_problems
 from orch_model.access.allowance import allows_privilege, directories_of
 from orch_model.access.image_scope import ImageScope, repository_of
-from orch_model.access.privileges import BIND, normalize
+from orch_model.access.privileges import BIND, is_below, normalize
 from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import ADMINISTRATORS, starts_with_team, stated_team
@@ -82,6 +82,8 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
         raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
     team = _completed(request.team, old)
     _check_settings(transaction, team, old, what)
+    if not request.force:
+        _check_narrowing(old, team, what)
     change = TeamChange(warnings=_check_risks(team, old, what, force=request.force))
     warned = reliance_warnings(transaction, _admin_specs(transaction))
     known_problems = _problems(transaction)
@@ -202,14 +204,25 @@ def _check_risks(team: Team, old: Team, what: str, *, force: bool) -> list[str]:
     return [risk]
 
 
+def _lost_directories(old: Team, team: Team) -> list[str]:
+    """Returns where a team can no longer write. Nodes cannot tell its links there from an administrator's."""
+    return [path for path, may_write in directories_of(old) if may_write and not allows_privilege(team, BIND + path)]
+
+
+def _check_narrowing(old: Team, team: Team, what: str) -> None:
+    for lost in _lost_directories(old, team):
+        for path, _ in directories_of(team):
+            if path != lost and is_below(path, lost):
+                why = f"it could write to {lost}, so it may have made {path} a symbolic link to another owner's data"
+                raise FailedPrecondition(what, why, "check on each node where that path leads, and add --force")
+
+
 def _link_warnings(old: Team, team: Team) -> Iterator[str]:
-    """Warns of each writable directory that a team loses. Nodes cannot tell its links from an administrator's."""
-    for path, may_write in directories_of(old):
-        if may_write and not allows_privilege(team, BIND + path):
-            yield (
-                f"bind mounts now follow any symbolic links that team {old.name} has left in {path}; "
-                f"check them on each node: find {shlex.quote(path + '/')} -type l"
-            )
+    for path in _lost_directories(old, team):
+        yield (
+            f"bind mounts now follow any symbolic links that team {old.name} has left in {path}; "
+            f"check them on each node: find {shlex.quote(path + '/')} -type l"
+        )
 
 
 def _existing(reader: StoreReader, team: str) -> set[str]:
