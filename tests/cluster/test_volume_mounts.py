@@ -32,7 +32,7 @@ def test_mounted_volumes_and_images(clean: Playground) -> None:
     clean.orch("exec", "mnt_reader", "sh", "-c", script)
     with clean.team("procfs"):
         refusal = clean.deploy("procfs", STACK.replace("type: tmpfs", "type: proc"), ok=False).stderr
-    assert "volume procfs_memory uses privileged" in refusal
+    assert "privileged (to mount volume procfs_memory of type proc)" in refusal
     assert "data of mnt_writer (volume mnt_disk)" in clean.orch("node", "drain", "self", ok=False).stderr
     clean.orch("stack", "rm", "mnt")
     wait_for(lambda: not list((clean.node.run_dir / "mounts").iterdir()), "everything is unmounted")

@@ -30,7 +30,7 @@ from orch_model.services.modes import is_standalone, mention
 from orch_model.services.pods import partner_of
 from orch_model.services.secret_variables import secret_references
 from orch_model.volumes.anonymous import creator_key
-from orch_model.volumes.drivers import FileSystem, is_local_driver
+from orch_model.volumes.drivers import FileSystem, file_system_of, is_local_driver
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec, Team, VolumeSpec
@@ -126,7 +126,8 @@ class Allowance:
             if mount.volume.HasField("driver") and self._is_foreign_volume(mount):
                 mount.volume.ClearField("driver")  # An error must not reveal the options of another owner's volume.
         needs = network_needs(self._reader, spec, self._new_networks)
-        yield from self._privileges(all_privileges(spec.container, needs))
+        for excess in self._privileges(all_privileges(spec.container, needs)):
+            yield excess._replace(what=excess.what + _volumes_needing(excess.value, spec.container))
         yield from _settings(forbidden_settings(spec))
         access = socket_access(spec.container)
         if access is not None and access.team not in ("", self._team.name, self._team.former_prefix):
@@ -258,6 +259,15 @@ def network_needs(reader: StoreReader, spec: TaskSpec, new_networks: Mapping[str
 def published_ports(specs: Iterable[ServiceSpec]) -> set[int]:
     """Returns the ports that services have chosen."""
     return {port.published_port for spec in specs for port in spec.endpoint.ports if port.published_port}
+
+
+def _volumes_needing(privilege: str, container: ContainerSpec) -> str:
+    """Explains a privilege that the stack file does not name, because a volume's type implies it."""
+    return "".join(
+        f" (to mount volume {mount.source} of type {file_system.type})"
+        for mount in container.mounts
+        if (file_system := file_system_of(mount)) and privilege in required_to_mount(file_system)
+    )
 
 
 def describe_excesses(subject: str, excesses: Iterable[Excess]) -> str:
