@@ -25,7 +25,7 @@ def volume(playground: Playground, docker: DockerCli) -> Iterator[str]:
     name = docker("inspect", "-f", "{{range .Mounts}}{{.Name}}{{end}}", "bank-db").stdout.strip()
     with playground.team("rogue", ports=[{"first": port, "last": port} for port in (80, 18472)]):
         yield name
-        docker("rm", "-fv", "bank-db", "rogue-box", "rogue-new", "rogue-honest", ok=False)
+        docker("rm", "-fv", "bank-db", "rogue-box", "bank-new", "bank-honest", ok=False)
     docker("volume", "rm", name, ok=False)
     playground.orch("network", "rm", "standalone", "rogue_standalone", ok=False)
 
@@ -64,10 +64,10 @@ def test_inspect_repeats_no_false_volumes_from(
     spec.task.standalone.volumes_from.append("bank-db")
     _create_as_limited_user(playground, tmp_path, spec)
     old = api.get("/containers/rogue-box/json")
-    api.request("POST", "/containers/create", old["Config"] | {"HostConfig": old["HostConfig"]}, name="rogue-new")
-    assert volume not in str(api.get("/containers/rogue-new/json")["Mounts"])
-    docker("create", "--name=rogue-honest", "--volumes-from=bank-db:ro", "test:1")
-    assert api.get("/containers/rogue-honest/json")["HostConfig"]["VolumesFrom"] == ["bank-db:ro"]
+    api.request("POST", "/containers/create", old["Config"] | {"HostConfig": old["HostConfig"]}, name="bank-new")
+    assert volume not in str(api.get("/containers/bank-new/json")["Mounts"])
+    docker("create", "--name=bank-honest", "--volumes-from=bank-db:ro", "test:1")
+    assert api.get("/containers/bank-honest/json")["HostConfig"]["VolumesFrom"] == ["bank-db:ro"]
 
 
 def _edit(playground: Playground, name: str, edit: Callable[[ServiceSpec], None]) -> None:
@@ -84,14 +84,14 @@ def _edit(playground: Playground, name: str, edit: Callable[[ServiceSpec], None]
 @pytest.mark.usefixtures("volume")
 def test_a_running_container_cannot_add_a_taken_port(playground: Playground, docker: DockerCli) -> None:
     """Its restart policy would start it with that port, and without admission."""
-    playground.orch("service", "create", "-d", "--name=owner", "--replicas=0", "-p", "18472:80", "test:1")
+    playground.orch("service", "create", "-d", "--name=rogue-owner", "--replicas=0", "-p", "18472:80", "test:1")
     docker("run", "-d", "--init", "--name=rogue-box", "--restart=always", "test:1", "sleep", "600")
     port = PortConfig(published_port=18472, target_port=80, mode=PUBLISH_MODE_HOST)
     try:
-        with pytest.raises(orch.FailedPrecondition, match="published by service owner"):
+        with pytest.raises(orch.FailedPrecondition, match="published by service rogue-owner"):
             _edit(playground, "rogue-box", lambda spec: spec.endpoint.ports.append(port))
     finally:
-        playground.orch("service", "rm", "owner")
+        playground.orch("service", "rm", "rogue-owner")
 
 
 @pytest.mark.skipif(not shutil.which("haproxy"), reason="routes need HAProxy")
