@@ -158,6 +158,10 @@ def test_a_limited_user_learns_nothing_of_other_stacks(sign_in: SignIn, shared: 
     assert "harmless" in seen
     hidden = ("shopping", "classified", SECRET, service.id, service.stack_id, shared.running("shopping_web")[0].id)
     assert not [seen[max(0, at - 200) : at + 200] for word in hidden if (at := seen.find(word)) >= 0]
+    admin.go("stacks")
+    expect(admin.role("columnheader", "team")).to_be_visible()
+    admin.go("stacks/shop")
+    expect(admin.page.locator(".lead")).to_contain_text("Owned by team shop. Version")
     tab.go("services/shopping_web")
     expect(tab.role("heading", "There is no service or container shopping_web")).to_be_visible()
     tab.go("services/shop_web")
