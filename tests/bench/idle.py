@@ -38,7 +38,7 @@ def parts(playground: Playground, node: int) -> dict[int, str]:
     for identity in in_network_namespace(playground.node_layout(node).namespace_path):
         args = command_line(identity.pid)
         part = next((name for name, module in MODULES.items() if module in args), "")
-        if "orch-fork" in args:
+        if "orch-fork" in args or "orch-pipes" in args:
             part = "supervisor"
         if part or identity.pid not in tasks:
             found[identity.pid] = part or ("orchd" if any(word.endswith("/orchd") for word in args) else "others")

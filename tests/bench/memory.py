@@ -42,7 +42,7 @@ def by_part(playground: Playground) -> dict[str, list[int]]:
     for pid in tasks | known:
         args = command_line(pid)
         part = next((name for name, module in MODULES.items() if module in args), None)
-        if "orch-fork" in args:
+        if "orch-fork" in args or "orch-pipes" in args:
             part = "supervisor"
         if part is None:
             part = "orchd" if any(word.endswith("/orchd") for word in args) else "tasks" if pid in tasks else "others"

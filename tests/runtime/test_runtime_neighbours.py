@@ -67,11 +67,13 @@ def test_no_process_holds_another_containers_data(own_node: RuntimeNode, *, is_r
         assert [pid for pid in (supervisor, reaper, *inits) if marker.encode() in _memory(pid)] == [supervisor]
 
 
-@pytest.mark.parametrize("parent", ["keeper", "supervisor"])
-def test_a_fork_server_is_replaced(own_node: RuntimeNode, parent: str) -> None:
-    """Containers and commands start again after a fork server was killed."""
+@pytest.mark.parametrize(
+    ("parent", "name"), [("keeper", "orch-fork"), ("supervisor", "orch-fork"), ("supervisor", "orch-pipes")]
+)
+def test_a_server_is_replaced(own_node: RuntimeNode, parent: str, name: str) -> None:
+    """Containers and commands start again after a fork server or the pipe server was killed."""
     before = own_node.pids()
-    (server,) = wait_for(lambda: _children_named(before[parent], "orch-fork"), "the fork server")
+    (server,) = wait_for(lambda: _children_named(before[parent], name), "the server")
     kill_and_wait(server)
     wait_for(lambda: not Path(f"/proc/{before['supervisor']}").exists(), "the supervisor's exit")
     with own_node.client() as client:

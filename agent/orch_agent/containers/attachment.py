@@ -14,7 +14,7 @@ import termios
 from pathlib import Path
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.descriptors import receive_descriptor
+from orch_agent.containers.descriptors import PIPES, receive_descriptor
 from orch_agent.containers.streams import StreamForwarder
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
@@ -145,8 +145,9 @@ class Attachment(StreamForwarder):
             self.terminal = input_fd
         if kind["stdin"] and not self._call.no_stdin:
             self.stdin = input_fd
+            PIPES.hold(input_fd)
         elif input_fd >= 0 and not kind["terminal"]:
-            os.close(input_fd)
+            PIPES.close(input_fd)
         if self.terminal >= 0 and self._call.rows:
             # A size change makes the program redraw, so a client that attaches later sees the whole screen.
             if termios.tcgetwinsize(self.terminal) == (self._call.rows, self._call.columns):

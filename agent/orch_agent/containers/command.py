@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.descriptors import receive_descriptor
+from orch_agent.containers.descriptors import PIPES, receive_descriptor
 from orch_agent.containers.streams import StreamForwarder
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
@@ -111,13 +111,13 @@ class Command(StreamForwarder):
                     self.stdin = ours
                 else:
                     self.outputs.append((ours, stream))
+                PIPES.hold(ours)
             self._sequence, response = self._supervisor.send(names.OP_EXEC, self._fields(), theirs)
         except BaseException:
             self.close()
             raise
         finally:
-            for descriptor in theirs:
-                os.close(descriptor)
+            PIPES.close(*theirs)
         if not self._call.interactive:
             self.close_stdin()
         return response

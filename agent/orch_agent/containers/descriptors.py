@@ -7,8 +7,49 @@ import asyncio
 import errno
 import os
 import socket
+from collections.abc import Callable
+from typing import Any, TypeVar
 
-READ_BYTES = 65536
+from orch_runtime import pipe_server
+
+_Result = TypeVar("_Result")
+#: Holds the pipes that a container has too. The functions below use it for those.
+PIPES = pipe_server.PipeServer()
+
+
+async def _call(
+    call: Callable[[int, Any], _Result], descriptor: int, argument: int | bytes, closed: asyncio.Event
+) -> _Result:
+    """Reads or writes once. Raises BrokenPipeError if the pipe stays locked after ``closed`` is set."""
+    channel = PIPES.channels.get(descriptor)
+    if channel is None:
+        return call(descriptor, argument)
+    pipe_server.request(channel, call, argument)
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(channel, ready.set)
+    try:
+        await _either(ready, closed)
+        async with asyncio.timeout(pipe_server.LAST_OUTPUT_S):
+            await ready.wait()
+    except TimeoutError:
+        raise BrokenPipeError from None
+    finally:
+        if channel.fileno() >= 0:  # otherwise `close_descriptor` has done this
+            loop.remove_reader(channel)
+    result: _Result = pipe_server.response(channel)
+    return result
+
+
+def close_descriptor(descriptor: int) -> None:
+    """Stops watching a descriptor and closes it."""
+    loop = asyncio.get_running_loop()
+    loop.remove_reader(descriptor)
+    loop.remove_writer(descriptor)
+    if descriptor in PIPES.channels:
+        loop.remove_reader(PIPES.channels[descriptor])
+        PIPES.close(descriptor)
+    else:
+        os.close(descriptor)
 
 
 async def read_some(descriptor: int, closed: asyncio.Event) -> bytes:
@@ -18,13 +59,14 @@ async def read_some(descriptor: int, closed: asyncio.Event) -> bytes:
     """
     loop = asyncio.get_running_loop()
     while True:
+        was_closed = closed.is_set()  # The program can write and exit while the response is on its way.
         try:
-            return os.read(descriptor, READ_BYTES)
+            return await _call(os.read, descriptor, pipe_server.CHUNK_BYTES, closed)
         except BlockingIOError:
-            if closed.is_set():
+            if was_closed:
                 return b""
         except OSError as error:
-            if error.errno == errno.EIO:
+            if isinstance(error, ConnectionError) or error.errno == errno.EIO:
                 return b""
             raise
         ready = asyncio.Event()
@@ -41,13 +83,14 @@ async def write_all(descriptor: int, data: bytes, closed: asyncio.Event) -> bool
     rest = memoryview(data)
     while rest:
         try:
-            rest = rest[os.write(descriptor, rest) :]
+            written = await _call(os.write, descriptor, bytes(rest[: pipe_server.CHUNK_BYTES]), closed)
+            rest = rest[written:]
             continue
         except BlockingIOError:
             if closed.is_set():
                 return False
         except OSError as error:
-            if error.errno in (errno.EPIPE, errno.EIO):
+            if isinstance(error, ConnectionError) or error.errno == errno.EIO:
                 return False
             raise
         ready = asyncio.Event()

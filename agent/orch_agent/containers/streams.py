@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import os
 import struct
 import termios
 from abc import ABC, abstractmethod
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.descriptors import read_some, write_all
+from orch_agent.containers.descriptors import close_descriptor, read_some, write_all
 from orch_proto import node_pb2 as calls
 
 
@@ -79,8 +78,7 @@ class StreamForwarder(ABC):
         """Closes the input descriptor."""
         descriptor, self.stdin = self.stdin, -1
         if descriptor >= 0 and descriptor != self.terminal:
-            asyncio.get_running_loop().remove_writer(descriptor)
-            os.close(descriptor)
+            close_descriptor(descriptor)
 
     def close(self) -> None:
         """Closes all descriptors. Closing the last descriptor of a terminal sends SIGHUP to its processes."""
@@ -90,5 +88,5 @@ class StreamForwarder(ABC):
         self.close_stdin()
         terminal, self.terminal = self.terminal, -1
         for descriptor in {terminal, *(fd for fd, _ in self.outputs)} - {-1}:
-            os.close(descriptor)
+            close_descriptor(descriptor)
         self.outputs = []

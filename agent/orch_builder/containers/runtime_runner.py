@@ -23,6 +23,7 @@ from orch_images.layers.size_limit import LayerLimit
 from orch_kernel import KernelError
 from orch_kernel.private_root import outside
 from orch_proto import defaults
+from orch_runtime import pipe_server
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import (
@@ -51,6 +52,7 @@ _UNLIMITED = (1 << 64) - 1
 _POLL_S = (0.001, 0.1)
 _STOP_POLL_S = 0.25
 _OOM_SCORE_MAX = 1000
+_PIPES = pipe_server.PipeServer()
 
 
 class RuntimeStepRunner:
@@ -86,14 +88,14 @@ class RuntimeStepRunner:
         try:
             with self._connect() as client, open(os.devnull, "rb") as null:  # noqa: PTH123
                 try:
+                    outside(lambda: _PIPES.hold(read_fd, write_fd, error_read_fd, error_fd))
                     plan = _plan(command, container_id)
                     if self._quota_group:  # when it is full, the kernel kills the step rather than a task
                         plan["group"], plan["oom_score_adj"] = self._quota_group, _OOM_SCORE_MAX
                     stderr = error_fd if command.splits_streams else write_fd
                     started = client.run(plan, descriptors=(null.fileno(), write_fd, stderr))
                 finally:
-                    os.close(write_fd)
-                    os.close(error_fd)
+                    _PIPES.close(write_fd, error_fd)
             limit = LayerLimit(command.upper_dir, started.pid, self._layer_bytes)
             is_drained = self._follow(outputs, deadline, command.stop, limit)
             exit_state = is_drained and self._wait_for_exit(container_id, deadline, limit)
@@ -102,11 +104,10 @@ class RuntimeStepRunner:
             if not exit_state:
                 raise BuildError(f"the command was stopped after {self._timeout_s:g} s; split it into shorter steps")
             return _exit_code(exit_state, has_quota=bool(self._quota_group))
-        except (RuntimeFailure, KernelError) as error:
+        except (RuntimeFailure, KernelError, ConnectionResetError) as error:
             raise BuildError(f"the command could not be run: {error}") from error
         finally:
-            os.close(read_fd)
-            os.close(error_read_fd)
+            _PIPES.close(read_fd, error_read_fd)
             self._delete_container(container_id)
             _remove_mount_targets(command)
 
@@ -120,15 +121,20 @@ class RuntimeStepRunner:
         """Forwards each descriptor's lines until end of file. Returns False on timeout or if `stop` is set."""
         pending = dict.fromkeys(outputs, b"")
         readable = select.poll()  # select() cannot handle file descriptors above 1023
+        pipes = {}
         for descriptor in outputs:
-            readable.register(descriptor, select.POLLIN)
+            channel = _PIPES.channels[descriptor]
+            pipes[channel.fileno()] = (descriptor, channel)
+            readable.register(channel, select.POLLIN)
+            pipe_server.request(channel, os.read, pipe_server.CHUNK_BYTES)
         while pending:
             left_s = deadline - time.monotonic()
             if left_s <= 0 or (stop is not None and stop.is_set()):
                 return False
             _check_space(limit)
-            for descriptor, _ in readable.poll(min(left_s, _STOP_POLL_S) * 1000):
-                data = os.read(descriptor, 65536)
+            for ready, _ in readable.poll(min(left_s, _STOP_POLL_S) * 1000):
+                descriptor, channel = pipes[ready]
+                data = pipe_server.response(channel)
                 *lines, rest = (pending.pop(descriptor) + data).split(b"\n")
                 while len(rest) > (LINE_BYTES_MAX if data else 0):
                     lines.append(rest[:LINE_BYTES_MAX])
@@ -138,8 +144,9 @@ class RuntimeStepRunner:
                     outputs[descriptor](line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2])
                 if data:
                     pending[descriptor] = rest
+                    pipe_server.request(channel, os.read, pipe_server.CHUNK_BYTES)
                 else:
-                    readable.unregister(descriptor)
+                    readable.unregister(channel)
         return True
 
     def _wait_for_exit(self, container_id: str, deadline: float, limit: LayerLimit) -> ContainerState | None:

@@ -69,9 +69,8 @@ def close_input(supervisor: Supervisor, container: Container) -> None:
     """Lets the program read end-of-file once no client holds its input pipe. A terminal stays open."""
     if container.input_fd < 0 or container.has_terminal:
         return
-    supervisor.store.drop(names.INPUT_PREFIX + container.id)
-    os.close(container.input_fd)
-    container.input_fd, container.input_pipe = -1, 0
+    supervisor.release_input(container)
+    container.input_pipe = 0
     container.save()
 
 

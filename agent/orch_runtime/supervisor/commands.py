@@ -16,7 +16,8 @@ from orch_kernel.descriptors import P_PIDFD
 from orch_kernel.loop import EDGE_READ
 from orch_runtime.child.reaper import ABORT_SIGNAL
 from orch_runtime.keeper import start_time
-from orch_runtime.supervisor.files import replace_file, unread_bytes
+from orch_runtime.supervisor.files import replace_file
+from orch_runtime.supervisor.output_pipe import OutputPipe
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ class RunningCommand:
         self._pidfd, self._status = pidfd, status
         self._done = done
         self._report = b""
-        self._output = -1
+        self._pipes = supervisor.pipes
         self._collected = bytearray()
         self._limit = 0
         self._truncated = False
@@ -54,15 +55,16 @@ class RunningCommand:
 
     def collect(self, output: int, limit: int) -> None:
         """Captures up to `limit` bytes from the pipe `output`, and responds when the command exits."""
-        os.set_blocking(output, False)
-        self._output, self._limit = output, limit
-        self._loop.watch(output, self._on_output)
-        self._loop.watch(self._pidfd, self._on_exit)
+        self._limit = limit
+        reader = OutputPipe(self._loop, self._pipes, output, lambda data, _at_end: self._take(data))
+        self._loop.watch(self._pidfd, lambda _events: self._on_exit(reader, output))
 
     def kill_after(self, timeout_ms: int, *, has_reaper: bool = False) -> None:
         """Kills the command after a timeout. If it has a reaper, the reaper first gets a chance to clean up."""
 
         def on_timeout() -> None:
+            if self._exited:
+                return
             self._timed_out = True
             if has_reaper:
                 os.kill(self.pid, ABORT_SIGNAL)
@@ -72,27 +74,11 @@ class RunningCommand:
 
         self._timeout = self._loop.after(timeout_ms / 1000, on_timeout)
 
-    def _read_output(self) -> int:
-        """Reads once, so that a flood cannot keep the loop from the timeout. Returns the number of bytes."""
-        try:
-            data = os.read(self._output, _READ_BYTES)
-        except BlockingIOError:
-            return 0
-        if not data:
-            self._close_output()
+    def _take(self, data: bytes) -> int:
         room = self._limit - len(self._collected)
         self._truncated = self._truncated or len(data) > room
         self._collected += data[:room]
         return len(data)
-
-    def _on_output(self, _events: int) -> None:
-        self._read_output()
-
-    def _close_output(self) -> None:
-        if self._output >= 0:
-            self._loop.forget(self._output)
-            os.close(self._output)
-            self._output = -1
 
     def signal(self, number: int) -> None:
         """Sends a signal to the command's process group."""
@@ -109,17 +95,20 @@ class RunningCommand:
         self.signal(1)
         self._loop.after(HANG_UP_S, lambda: self.signal(9))
 
-    def _on_exit(self, _events: int) -> None:
+    def _on_exit(self, reader: OutputPipe, output: int) -> None:
         self._loop.forget(self._pidfd)
         exited = os.waitid(P_PIDFD, self._pidfd, os.WEXITED)
         assert exited is not None
+        self._exited = True
+        code = exited.si_status if exited.si_code == os.CLD_EXITED else 128 + exited.si_status
+
+        def done() -> None:
+            self._pipes.close(output)
+            self.finish(code)
+
         # All of the command's output is in the pipe now. Do not wait for end of file, because a background process may
         # keep the pipe open.
-        remaining = unread_bytes(self._output) if self._output >= 0 else 0
-        while remaining > 0 and (count := self._read_output()):
-            remaining -= count
-        self._close_output()
-        self.finish(exited.si_status if exited.si_code == os.CLD_EXITED else 128 + exited.si_status)
+        reader.finish(done)
 
     def read_report(self) -> bytes:
         """Returns the child's error report if it failed to execute the command, otherwise empty bytes."""
@@ -158,6 +147,7 @@ class StreamingCommand(RunningCommand):
         self._record = f"{directory}/{RECORD_PREFIX}{pid}"
         self._store = supervisor.store
         self._streams: list[int] = []
+        self._readers: list[OutputPipe] = []
 
     def write_record(self) -> None:
         """Writes the record that the next supervisor needs to adopt the command."""
@@ -196,7 +186,11 @@ class StreamingCommand(RunningCommand):
     def drain(self, streams: list[int]) -> None:
         """Discards output from the streams so that the command never blocks."""
         self._streams = streams
+        self._pipes.hold(*streams)
         for fd in streams:
+            if fd in self._pipes.channels:
+                self._readers.append(OutputPipe(self._loop, self._pipes, fd, lambda data, _at_end: len(data)))
+                continue
             os.set_blocking(fd, False)
             self._loop.watch(fd, lambda _events, fd=fd: self._discard(fd), EDGE_READ)  # type: ignore[misc]
 
@@ -216,11 +210,12 @@ class StreamingCommand(RunningCommand):
         """Removes the command's record and stored streams, then reports its result."""
         if self._status >= 0:
             self._loop.forget(self._status)
+        for reader in self._readers:
+            reader.stop()
         for fd in self._streams:
             self._loop.forget(fd)
-            os.close(fd)
-        if self._streams:
-            self._store.drop(self.store_name)
+        self._pipes.drop_stored(self._store, self.store_name, self._streams)
+        self._pipes.close(*self._streams)
         try:
             os.unlink(self._record)
         except FileNotFoundError:

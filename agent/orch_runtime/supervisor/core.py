@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from orch_kernel.fdstore import FdStore
     from orch_kernel.loop import Loop, Timer
     from orch_runtime.cgroups import CgroupBackend
+    from orch_runtime.pipe_server import PipeServer
     from orch_runtime.plan import LimitsPlan, Plan
 
 MAX_CONTAINERS = 4096
@@ -67,7 +68,9 @@ class Supervisor:
     Methods raise RuntimeFailure or KernelError. Slow operations report their result through a callback.
     """
 
-    def __init__(self, root: str, loop: Loop, cgroups: CgroupBackend, pool: ChildPool, store: FdStore) -> None:
+    def __init__(
+        self, root: str, loop: Loop, cgroups: CgroupBackend, pool: ChildPool, store: FdStore, *, pipes: PipeServer
+    ) -> None:
         self.root = root
         self.loop = loop
         self.cgroups = cgroups
@@ -79,7 +82,7 @@ class Supervisor:
         self.by_pid: dict[int, Container] = {}
         self.publish: Callable[[dict[str, object]], None] = lambda _event: None
         self.on_other_exit: Callable[[int, int, int], None] = lambda _pid, _start, _status: None
-        self.scratch = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self.pipes = pipes
         self._queue: list[tuple[Container, Callable[[], None]]] = []
         #: The containers that hold one of the MAX_IN_FLIGHT start slots, and the timers that take them away.
         self._starting: dict[Container, Timer] = {}
@@ -178,7 +181,7 @@ class Supervisor:
         if readers:
             container.pipes = [os.fstat(fd).st_ino for fd in readers]
             container.log = LogPump(
-                self.loop, self.scratch, readers, container.log_options, has_terminal=container.has_terminal
+                self.loop, self.pipes, readers, container.log_options, has_terminal=container.has_terminal
             )
             self.store.put(names.LOG_PREFIX + container.id, readers)
         rules = plan["limits"].get("devices", [])
@@ -206,7 +209,15 @@ class Supervisor:
 
     def _hold_input(self, container: Container, fd: int) -> None:
         container.input_fd = fd
+        self.pipes.hold(fd)
         self.store.put(names.INPUT_PREFIX + container.id, [fd])
+
+    def release_input(self, container: Container) -> None:
+        """Closes the write end of a container's input, or its terminal."""
+        if container.input_fd >= 0:
+            self.pipes.drop_stored(self.store, names.INPUT_PREFIX + container.id, [container.input_fd])
+            self.pipes.close(container.input_fd)
+            container.input_fd = -1
 
     def _complete(self, container: Container, rules: list[str], then: Callable[[], None]) -> None:
         child = container.child
@@ -361,8 +372,7 @@ class Supervisor:
         container.exit_signal = -code if code < 0 else 0
         container.exit_code = 128 - code if code < 0 else code
         container.finished_at_unix_ms = when_unix_ms
-        if container.log is not None:
-            container.log.finish()
+        self._finish_log(container)
         if container.exit_code in (CANNOT_EXECUTE, NOT_FOUND):
             container.warnings += container.start_error()
         self._states.save(container)
@@ -381,6 +391,12 @@ class Supervisor:
         for callback in waiting:
             callback()
 
+    def _finish_log(self, container: Container) -> None:
+        if container.log is not None:
+            container.log.finish(
+                lambda pipes: self.pipes.drop_stored(self.store, names.LOG_PREFIX + container.id, pipes)
+            )
+
     def _release(self, container: Container) -> None:
         """Releases the descriptors and the cgroup of a container that has exited."""
         self.by_pid.pop(container.pid, None)
@@ -394,13 +410,8 @@ class Supervisor:
             self.loop.forget(container.oom_fd)
             os.close(container.oom_fd)
             container.oom_fd = -1
-        if container.pipes:
-            self.store.drop(names.LOG_PREFIX + container.id)
-            container.pipes = []
-        if container.input_fd >= 0:
-            self.store.drop(names.INPUT_PREFIX + container.id)
-            os.close(container.input_fd)
-            container.input_fd = -1
+        container.pipes = []
+        self.release_input(container)
         if container.cgroup:
             if container.shares_pids:
                 # The kernel kills the remaining processes only if the container has its own PID namespace.
@@ -408,8 +419,7 @@ class Supervisor:
             self.pool.remove_cgroup(container.cgroup)
 
     def _remove(self, container: Container) -> None:
-        if container.log is not None:
-            container.log.finish()
+        self._finish_log(container)
         self._release(container)
         self.store.drop(names.CONTROL_PREFIX + container.id)
         container.remove_files()

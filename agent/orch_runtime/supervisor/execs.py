@@ -18,7 +18,6 @@ from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
 from orch_runtime.supervisor.commands import RECORD_PREFIX, RunningCommand, StreamingCommand
 from orch_runtime.supervisor.container import read_request
-from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.launch import restrict_mknod
 
 TYPE_CHECKING = False
@@ -70,13 +69,16 @@ class Execs:
         output, output_writer = os.pipe2(os.O_CLOEXEC)
         status, status_writer = os.pipe2(os.O_CLOEXEC)
         streams = {"stdout": output_writer, "stderr": output_writer}
+        pipes = self._supervisor.pipes
         try:
+            pipes.hold(output)
             pid, pidfd = self._fork(container, confined, streams, status_writer, is_streaming=False, reap=reap)
         except BaseException:
-            close_all([output, status])
+            pipes.close(output, status)
             raise
         finally:
-            close_all([output_writer, status_writer])
+            os.close(status_writer)
+            pipes.close(output_writer)
         command = RunningCommand(self._supervisor, pid, pidfd, status, self._counted(done))
         command.collect(output, limit)
         command.kill_after(timeout_ms, has_reaper=reap)

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import socket
-import sys
-import termios
 
 from orch_kernel import KernelError
 
@@ -35,11 +32,6 @@ def close_all(descriptors: list[int]) -> None:
     for fd in descriptors:
         if fd >= 0:
             os.close(fd)
-
-
-def unread_bytes(pipe: int) -> int:
-    """Returns the number of bytes in a pipe."""
-    return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
 
 
 def listen_at(path: str) -> socket.socket:

@@ -13,29 +13,26 @@ import fcntl
 import json
 import os
 import re
-import sys
 import time
 
-from orch_kernel import KernelError, process
 from orch_kernel.loop import EDGE_READ
-from orch_runtime.supervisor.files import unread_bytes
+from orch_runtime.pipe_server import peek, unread_bytes
 from orch_runtime.supervisor.journal import JournalStream
+from orch_runtime.supervisor.output_pipe import CONGESTION_RETRY_S, OutputPipe
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from orch_kernel.loop import Loop, Timer
+    from orch_kernel.loop import Loop
+    from orch_runtime.pipe_server import PipeServer
 
 LINE_BYTES = 16384
 #: The first part of a UTF-8 character or of CR LF. A long line is split before it.
 _UNFINISHED = re.compile(rb"(\r|[\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})\Z")
-_READ_BYTES = 65536
 _ROUNDS = 16
 _TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
-_CONGESTION_RETRY_S = 0.01
-_FIRST_RECHECK_S, _LONGEST_RECHECK_S = 0.002, 1.0
 
 
 class LogFile:
@@ -201,40 +198,32 @@ class AttachedClient:
             self._on_close(self)
 
 
-def _discard(pipe: int, count: int) -> None:
-    """Removes bytes from a pipe. The container can read its own output, so they may be gone already."""
-    try:
-        while count and (data := os.read(pipe, count)):
-            count -= len(data)
-    except BlockingIOError:
-        return
-
-
 class LogPump:
     """A pump that copies a container's output from its pipes to its log file and attached clients.
 
-    Terminal output is first written to a pipe, so that an incomplete line survives a supervisor restart.
+    Terminal output is first written to a pipe, so that an incomplete line survives a supervisor restart. The
+    container does not have that pipe, so it needs no pipe server.
     """
 
     def __init__(
         self,
         loop: Loop,
-        scratch: tuple[int, int],
+        pipes: PipeServer,
         descriptors: list[int],
         options: dict[str, object] | None,
         *,
         has_terminal: bool,
     ) -> None:
         self._loop = loop
-        self._scratch = scratch
+        self._pipes = pipes
         self._open: dict[int, str] = dict(zip(descriptors, ("stdout", "stderr"), strict=False))
         self.clients: list[AttachedClient] = []
         # For each pipe, the number of unconsumed bytes that attached clients have already received.
         self._forwarded = dict.fromkeys(descriptors, 0)
-        self._postponed: set[int] = set()
-        self._rechecks: dict[int, Timer] = {}
+        self._is_postponed = self._is_finished = False
         self._terminal = self._terminal_pipe = -1
         if has_terminal:
+            os.set_blocking(descriptors[0], False)
             self._terminal_pipe = os.open(f"/proc/self/fd/{descriptors[0]}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         self._file: LogFile | None = None
         fields = options.get("journal") if options else None
@@ -245,9 +234,8 @@ class LogPump:
             assert isinstance(max_bytes, int)
             assert isinstance(max_files, int)
             self._file = LogFile(path, max_bytes, max_files)
-        for fd in descriptors:
-            os.set_blocking(fd, False)
-            loop.watch(fd, self._on_ready(fd), EDGE_READ)
+        self._outputs = [] if has_terminal else [self._follow(fd) for fd in descriptors]
+        self._unfinished = len(self._outputs) + 1  # the pipes, and the call of `finish`
 
     @property
     def dropped(self) -> int:
@@ -259,69 +247,24 @@ class LogPump:
         """The pipes that are still open, stdout first."""
         return list(self._open)
 
-    def _on_ready(self, fd: int) -> Callable[[int], None]:
-        return lambda _events: self._pump(fd, at_end=False)
+    def _follow(self, fd: int) -> OutputPipe:
+        return OutputPipe(
+            self._loop, self._pipes, fd, lambda data, at_end: self._take(fd, data, at_end=at_end), self._is_congested
+        )
 
-    def _postpone(self, fd: int, read: Callable[[], None]) -> bool:
-        """Postpones `read` if any client is congested. Returns whether it was postponed."""
-        if not any(client.is_congested() for client in self.clients):
-            return False
+    def _is_congested(self) -> bool:
+        return any(client.is_congested() for client in self.clients)
 
-        def retry() -> None:
-            self._postponed.discard(fd)
-            read()
-
-        if fd not in self._postponed:
-            self._postponed.add(fd)
-            self._loop.after(_CONGESTION_RETRY_S, retry)
-        return True
-
-    def _recheck(self, fd: int, delay_s: float) -> None:
-        """Polls a pipe that holds an incomplete line, with a growing delay.
-
-        A write that fills a non-empty pipe blocks without triggering an event (Linux: fs/pipe.c, pipe_write).
-        """
-        if fd in self._rechecks:
-            self._rechecks[fd].cancel()
-        next_s = min(delay_s * 2, _LONGEST_RECHECK_S)
-        self._rechecks[fd] = self._loop.after(delay_s, lambda: self._pump(fd, at_end=False, recheck_s=next_s))
-
-    def _pump(self, fd: int, *, at_end: bool, recheck_s: float = _FIRST_RECHECK_S) -> None:
-        stream = self._open.get(fd)
-        if stream is None:
-            return
-        # With a shared PID namespace, a writer can outlive its container and would keep the last flush going.
-        rounds, remaining = 0, unread_bytes(fd) if at_end else sys.maxsize
-        while remaining > 0:
-            if rounds == _ROUNDS and not at_end:
-                # Yield so that a noisy container cannot starve others. The watch is edge-triggered, so resume from a
-                # timer.
-                self._loop.after(0, lambda: self._pump(fd, at_end=False))
-                return
-            if not at_end and self._terminal < 0 and self._postpone(fd, lambda: self._pump(fd, at_end=False)):
-                return
-            rounds += 1
-            try:
-                count = process.tee(fd, self._scratch[1], _READ_BYTES)
-            except KernelError:
-                count = 0
-            if count < 0:
-                return
-            if count == 0:
-                self._close(fd)
-                return
-            data = os.read(self._scratch[0], count)
-            for client in list(self.clients):
-                client.forward(stream, data[self._forwarded[fd] :])
-            records, consumed = split_lines(data, at_end=at_end)
-            self._forwarded[fd] = len(data) - consumed
-            if not records:
-                if self._terminal < 0:
-                    self._recheck(fd, recheck_s if rounds == 1 else _FIRST_RECHECK_S)
-                return
+    def _take(self, fd: int, data: bytes, *, at_end: bool) -> int:
+        """Forwards and logs the data at the start of a pipe. Returns the number of bytes to remove from it."""
+        stream = self._open[fd]
+        for client in list(self.clients):
+            client.forward(stream, data[self._forwarded[fd] :])
+        records, consumed = split_lines(data, at_end=at_end)
+        self._forwarded[fd] = len(data) - consumed
+        if records:
             self._write(records, stream, at_end=at_end and self._terminal < 0)  # an open terminal may continue the line
-            remaining -= consumed
-            _discard(fd, consumed)
+        return consumed
 
     def _write(self, records: list[bytes], stream: str, *, at_end: bool) -> None:
         if self._file is None:
@@ -331,40 +274,56 @@ class LogPump:
             self.journal.write(records, stream, now, at_end=at_end)
         self._file.write(_encode(records, stream, now))
 
-    def _close(self, fd: int) -> None:
-        if self._open.pop(fd, None) is not None:
-            self._loop.forget(fd)
-            os.close(fd)
+    def _log_terminal(self, *, at_end: bool) -> None:
+        (pipe,) = self._open
+        data, _ = peek(pipe)
+        if data:
+            os.read(pipe, self._take(pipe, data, at_end=at_end))
 
     def follow_terminal(self, terminal: int) -> None:
         """Logs a terminal's output as stdout. The caller still owns the descriptor."""
         self._terminal = terminal
         os.set_blocking(terminal, False)
         self._loop.watch(terminal, lambda _events: self._read_terminal(_ROUNDS), EDGE_READ)
+        self._loop.soon(self._resume_terminal)  # an earlier supervisor may have left lines in the pipe
+
+    def _resume_terminal(self) -> None:
+        self._is_postponed = False
+        if self._terminal >= 0:
+            self._log_terminal(at_end=False)
+            self._read_terminal(_ROUNDS)
 
     def _read_terminal(self, rounds: int) -> None:
         for _ in range(rounds):
             if self._terminal < 0:
                 return
-            if rounds != _LAST_ROUNDS and self._postpone(self._terminal, lambda: self._read_terminal(_ROUNDS)):
+            if rounds != _LAST_ROUNDS and self._is_congested():
+                if not self._is_postponed:
+                    self._is_postponed = True
+                    self._loop.after(CONGESTION_RETRY_S, self._resume_terminal)
                 return
             try:
                 data = os.read(self._terminal, _TERMINAL_BYTES)
             except OSError:
                 # No data, or the slave side is closed (EIO). It may be reopened later.
                 return
-            pipe = next(iter(self._open))
             try:
                 os.write(self._terminal_pipe, data)
             except BlockingIOError:
                 # Fragments of an incomplete line can fill the pipe's pages. Flush them to make room.
-                self._pump(pipe, at_end=True)
+                self._log_terminal(at_end=True)
                 os.write(self._terminal_pipe, data)
-            self._pump(pipe, at_end=False)
+            self._log_terminal(at_end=False)
         self._loop.after(0, lambda: self._read_terminal(_ROUNDS))
 
-    def finish(self) -> None:
-        """Flushes the remaining output, including incomplete lines, and closes all descriptors."""
+    def finish(self, release: Callable[[list[int]], None] = lambda _pipes: None) -> None:
+        """Flushes the remaining output, including incomplete lines, passes the pipes to `release` and closes them.
+
+        If another process holds a pipe's lock, the flush continues in the background.
+        """
+        if self._is_finished:
+            return
+        self._is_finished = True
         if self._terminal >= 0:
             self._read_terminal(_LAST_ROUNDS)
             self._loop.forget(self._terminal)
@@ -372,9 +331,20 @@ class LogPump:
         if self._terminal_pipe >= 0:
             os.close(self._terminal_pipe)
             self._terminal_pipe = -1
-        for fd in list(self._open):
-            self._pump(fd, at_end=True)
-            self._close(fd)
+            self._log_terminal(at_end=True)
+        for output in self._outputs:
+            output.finish(self._close_if_last)
+        for output in self._outputs:
+            output.wait()
+        release(self.descriptors)
+        self._close_if_last()
+
+    def _close_if_last(self) -> None:
+        self._unfinished -= 1
+        if self._unfinished:
+            return
+        self._pipes.close(*self._open)
+        self._open, self._outputs = {}, []
         for client in list(self.clients):
             client.close()
         if self._file is not None:

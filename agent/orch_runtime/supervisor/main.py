@@ -23,6 +23,7 @@ from orch_runtime.supervisor.files import listen_at
 from orch_runtime.supervisor.fork_server import ForkServer
 from orch_runtime.supervisor.handover import hand_over_and_exit, receive_handover
 from orch_runtime.supervisor.operations import Operations
+from orch_runtime.supervisor.output_pipe import fork_pipe_server
 from orch_runtime.supervisor.recovery import recover
 from orch_runtime.supervisor.server import SupervisorServer
 
@@ -96,6 +97,7 @@ def main(arguments: list[str]) -> int:
     # Whatever this process has read up to here is copied into every container.
     keeper_forks = ForkServer(root, loop, below_keeper=True)
     own_forks = ForkServer(root, loop, below_keeper=False)
+    pipes = fork_pipe_server(root, loop)
     store.restore()
     if not _acquire_lock(root, store.channel):
         return 0
@@ -104,11 +106,11 @@ def main(arguments: list[str]) -> int:
     os.makedirs(base, 0o700, exist_ok=True)
     cgroups = open_backend(options["--cgroup-parent"])
     pool = ChildPool(loop, cgroups, keeper_forks, base, int(options.get("--pool", DEFAULT_POOL_SIZE)))
-    supervisor = Supervisor(root, loop, cgroups, pool, store)
+    supervisor = Supervisor(root, loop, cgroups, pool, store, pipes=pipes)
     listener = _listen(root, store)
     execs = Execs(supervisor, keeper_forks=keeper_forks, own_forks=own_forks)
     recover(supervisor, execs)
-    server = SupervisorServer(loop, listener, Operations(supervisor, execs).handlers)
+    server = SupervisorServer(loop, listener, Operations(supervisor, execs).handlers, pipes)
     supervisor.publish = server.publish
     loop.on_quiet = lambda: pool.refill() or _collect_garbage()
     loop.watch(store.channel.fileno(), lambda _events: _on_keeper(supervisor, store.channel), select.EPOLLIN)

@@ -134,7 +134,7 @@ def _restore_log(supervisor: Supervisor, container: Container) -> LogPump | None
             return None
         supervisor.store.put(names.LOG_PREFIX + container.id, descriptors)
     return LogPump(
-        supervisor.loop, supervisor.scratch, descriptors, container.log_options, has_terminal=container.has_terminal
+        supervisor.loop, supervisor.pipes, descriptors, container.log_options, has_terminal=container.has_terminal
     )
 
 
@@ -147,6 +147,7 @@ def _restore_input(supervisor: Supervisor, container: Container) -> None:
             return
         supervisor.store.put(names.INPUT_PREFIX + container.id, held)
     container.input_fd = held[0]
+    supervisor.pipes.hold(held[0])
     if container.has_terminal and container.log is not None:
         container.log.follow_terminal(held[0])
 
@@ -208,8 +209,9 @@ def _watch_orphan(supervisor: Supervisor, container: Container) -> None:
 
 def _drop_stale(supervisor: Supervisor) -> None:
     for name, descriptors in supervisor.store.restored.items():
-        close_all(descriptors)
-        supervisor.store.drop(name)
+        supervisor.pipes.hold(*descriptors)
+        supervisor.pipes.drop_stored(supervisor.store, name, descriptors)
+        supervisor.pipes.close(*descriptors)
     supervisor.store.restored.clear()
 
 

@@ -13,7 +13,6 @@ from orch_runtime import names
 from orch_runtime.errors import ProtocolFailure, RuntimeFailure
 from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
-from orch_runtime.supervisor.files import close_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,6 +20,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from orch_kernel.loop import Loop
+    from orch_runtime.pipe_server import PipeServer
 
     #: Returns the response, or None if it responds later. The request's descriptors are closed when it returns.
     Handler = Callable[["Request"], dict[str, object] | None]
@@ -138,8 +138,9 @@ class Request:
 class SupervisorServer:
     """A server that accepts connections and dispatches requests to handlers."""
 
-    def __init__(self, loop: Loop, listener: socket.socket, handlers: dict[str, Handler]) -> None:
+    def __init__(self, loop: Loop, listener: socket.socket, handlers: dict[str, Handler], pipes: PipeServer) -> None:
         self.loop = loop
+        self._pipes = pipes
         self.buffer = bytearray(names.MAX_MESSAGE_BYTES)
         self.connections: set[SupervisorPeer] = set()
         self._listener = listener
@@ -176,7 +177,7 @@ class SupervisorServer:
             if result is not None:
                 request.respond(result)
         finally:
-            close_all(request.descriptors)
+            self._pipes.close(*request.descriptors)
 
     def publish(self, event: dict[str, object]) -> None:
         """Sends an event to every subscriber."""

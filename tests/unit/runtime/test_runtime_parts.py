@@ -6,17 +6,22 @@ import errno
 import fcntl
 import os
 import select
+import socket
+import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_kernel.interpreter import python_module
 from orch_kernel.loop import Loop
 from orch_model.services.container_settings import signal_number
-from orch_runtime import errors
+from orch_runtime import errors, pipe_server
 from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
+from orch_runtime.pipe_server import PipeServer
 from orch_runtime.supervisor import journal
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.log_writer import LINE_BYTES, AttachedClient, LogFile, LogPump, split_lines
@@ -52,14 +57,28 @@ def test_long_lines_are_split_between_characters(end: str, room: int) -> None:
     assert not records[0].endswith(b"\r")
 
 
-def test_a_line_that_fills_a_terminals_pipe_stays_partial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(scope="module")
+def pipes() -> Iterator[PipeServer]:
+    """A pipe server that has started."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with theirs, subprocess.Popen(python_module(pipe_server.__name__), stdin=theirs), ours:
+        server, (reader, writer) = PipeServer(ours), os.pipe()
+        server.close(writer)
+        os.read(reader, 1)
+        os.close(reader)
+        yield server
+
+
+def test_a_line_that_fills_a_terminals_pipe_stays_partial(
+    pipes: PipeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its start is written out to make room. The kernel gives small pipes to a user who has many."""
     entries: list[bytes] = []
     monkeypatch.setattr(journal._Sender, "add", lambda _sender, _stream, body: entries.append(body))
-    loop, scratch, (terminal, program), (pipe, unused) = Loop(print), os.pipe(), os.openpty(), os.pipe()
+    loop, (terminal, program), (pipe, unused) = Loop(print), os.openpty(), os.pipe()
     fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1)
     options: dict[str, object] = {"path": str(tmp_path / "log"), "max_bytes": 1 << 20, "max_files": 1, "journal": {}}
-    pump = LogPump(loop, scratch, [pipe], options, has_terminal=True)
+    pump = LogPump(loop, pipes, [pipe], options, has_terminal=True)
     pump.follow_terminal(terminal)
     for _ in range(os.sysconf("SC_PAGE_SIZE") // 1000 + 1):
         os.write(program, b"x" * 1000)
@@ -67,7 +86,7 @@ def test_a_line_that_fills_a_terminals_pipe_stays_partial(tmp_path: Path, monkey
         pump._read_terminal(1)
     pump.finish()
     loop.close()
-    for fd in (*scratch, terminal, program, unused):
+    for fd in (terminal, program, unused):
         os.close(fd)
     assert [b"PARTIAL" in entry for entry in entries] == [True, False]
 
@@ -263,30 +282,28 @@ def test_a_reused_descriptor_gets_no_stale_event() -> None:
     assert stale == []
 
 
-def test_the_last_flush_ends_although_a_writer_remains(tmp_path: Path) -> None:
+def test_the_last_flush_ends_although_a_writer_remains(pipes: PipeServer, tmp_path: Path) -> None:
     """With `pid: host`, a process can outlive its container. Its output must not hold up the supervisor."""
-    loop, scratch, (reader, writer) = Loop(lambda error: pytest.fail(repr(error))), os.pipe(), os.pipe()
+    loop, (reader, writer) = Loop(lambda error: pytest.fail(repr(error))), os.pipe()
     options = {"path": str(tmp_path / "log"), "max_bytes": 4096, "max_files": 1}
-    pump = LogPump(loop, scratch, [reader], options, has_terminal=False)
+    pump = LogPump(loop, pipes, [reader], options, has_terminal=False)
     pump.clients.append(AttachedClient(loop, [writer], pump.clients.remove))  # it writes every line back
     os.write(writer, b"line\n")
     pump.finish()
     loop.close()
-    for fd in scratch:
-        os.close(fd)
     assert len((tmp_path / "log").read_text().splitlines()) == 1
 
 
-def test_a_container_that_takes_back_its_output_does_not_stall_the_pump(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_container_that_takes_back_its_output_does_not_stall_the_pump(
+    pipes: PipeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A container can read its own output pipe, and close it, while the supervisor logs a line."""
-    loop, scratch = Loop(print), os.pipe()
+    loop = Loop(print)
     reader, writer = os.pipe()
     os.write(writer, b"line\n")
     os.close(writer)
-    pump = LogPump(loop, scratch, [reader], None, has_terminal=False)
+    pump = LogPump(loop, pipes, [reader], None, has_terminal=False)
     monkeypatch.setattr(pump, "_write", lambda *_, **__: os.read(reader, 100))
     pump.finish()
     assert not pump.descriptors
     loop.close()
-    for fd in scratch:
-        os.close(fd)

@@ -1,0 +1,222 @@
+"""Reads, writes and closes the pipes that containers have, on behalf of a process that must not wait.
+
+A program that waits in splice(2) or sendfile(2) holds its pipe's lock. Every read, write and ioctl of that pipe then
+waits too, and so does the last close of each open file. Neither O_NONBLOCK nor SIGKILL ends the wait. Polling is safe.
+
+The pipe server makes these calls, in one thread for each busy pipe. It is a process of its own because a process with
+such a thread cannot exit. Each pipe has a *channel*: a socket that carries one request at a time, and its response.
+The server holds the pipe until the channel is closed, so the last close is the server's even if the client crashes.
+"""
+
+from __future__ import annotations
+
+import _thread  # `threading` would be copied into every container's init process, with its fork handlers
+import errno
+import fcntl
+import marshal
+import os
+import select
+import socket
+import stat
+import sys
+import termios
+import time
+
+from orch_kernel import KernelError, fdstore, process
+from orch_kernel.interpreter import python_module
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+#: The most data in a request or a response.
+CHUNK_BYTES = 65536
+#: How long to wait for the last output of a program that has exited. Another process may hold the lock forever.
+LAST_OUTPUT_S = 5.0
+_MESSAGE_BYTES = CHUNK_BYTES + 256
+_IDLE_S = 0.2  # after which a pipe's thread ends
+_ONCE = select.EPOLLIN | select.EPOLLONESHOT
+#: Empty pipes for tee(2) to copy into.
+_scratch: list[tuple[int, int]] = []
+
+
+def unread_bytes(pipe: int) -> int:
+    """Returns the number of bytes in a pipe."""
+    return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
+
+
+def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
+    """Removes `consumed` bytes from a pipe. Returns a copy of the next chunk, and the number of bytes in the pipe."""
+    try:
+        while consumed and (data := os.read(pipe, consumed)):
+            consumed -= len(data)
+    except BlockingIOError:
+        pass  # The container can read its own output, so the bytes may be gone already.
+    unread = unread_bytes(pipe)
+    if not unread:
+        return b"", 0
+    try:
+        reader, writer = _scratch.pop()
+    except IndexError:
+        reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    try:
+        return os.read(reader, max(process.tee(pipe, writer, CHUNK_BYTES), 0)), unread
+    except KernelError as error:
+        raise OSError(error.number, str(error)) from error
+    finally:
+        if _scratch:
+            os.close(reader)
+            os.close(writer)
+        else:
+            _scratch.append((reader, writer))
+
+
+_CALLS: dict[str, Callable[[int, Any], Any]] = {"read": os.read, "write": os.write, "peek": peek}
+
+
+def request(channel: socket.socket, call: Callable[[int, Any], object], argument: int | bytes) -> None:
+    """Asks for `call(pipe, argument)`, which is `os.read`, `os.write` or `peek`."""
+    channel.send(marshal.dumps((call.__name__, argument)))
+
+
+def response(channel: socket.socket) -> Any:
+    """Returns the result of the call, once the channel is readable.
+
+    Raises:
+        OSError: The call failed. A ConnectionResetError means that the server has died.
+    """
+    message = channel.recv(_MESSAGE_BYTES)
+    if not message:
+        raise ConnectionResetError(errno.ECONNRESET, "the pipe server has exited")
+    number, result = marshal.loads(message)  # noqa: S302 -- from our own socket pair
+    if number:
+        raise OSError(number, os.strerror(number))
+    return result
+
+
+class PipeServer:
+    """A client's handle on its pipe server. Threads may share it.
+
+    Args:
+        control: The socket to a running server. Without one, or if the server has died, the next pipe starts a new one.
+    """
+
+    def __init__(self, control: socket.socket | None = None) -> None:
+        self._control = control
+        self._lock = _thread.allocate_lock()
+        #: The channel of each pipe that the server holds.
+        self.channels: dict[int, socket.socket] = {}
+
+    def hold(self, *descriptors: int) -> None:
+        """Gives the server a copy of those that are pipes. They must then be closed with `close`."""
+        for fd in descriptors:
+            if fd < 0 or fd in self.channels or not stat.S_ISFIFO(os.fstat(fd).st_mode):
+                continue
+            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with theirs, self._lock:
+                self._send([theirs.fileno(), fd])
+            self.channels[fd] = ours
+
+    def _send(self, descriptors: list[int]) -> None:
+        if self._control is not None:
+            try:
+                fdstore.send(self._control, {}, descriptors)
+            except ConnectionError:
+                self._control.close()
+                self._control = None
+        if self._control is None:
+            self._control = _spawn()
+            fdstore.send(self._control, {}, descriptors)
+
+    def close(self, *descriptors: int) -> None:
+        """Closes descriptors of any kind. The last close of a pipe is left to the server."""
+        for fd in descriptors:
+            try:
+                self.hold(fd)
+            except OSError:
+                pass  # Out of descriptors. A leak would make that permanent.
+            channel = self.channels.pop(fd, None)
+            os.close(fd)
+            if channel is not None:
+                channel.close()
+
+    def drop_stored(self, store: fdstore.FdStore, name: str, descriptors: list[int]) -> None:
+        """Drops the keeper's copies of descriptors that are still open here.
+
+        The last close must not be the keeper's either, so it holds the channels until it has closed the pipes.
+        """
+        channels = [self.channels[fd].fileno() for fd in descriptors if fd in self.channels]
+        if channels:
+            store.put("channels", channels)
+        store.drop(name)
+        store.drop("channels")
+
+
+def _spawn() -> socket.socket:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    command = python_module(__name__)
+    with theirs:
+        os.posix_spawn(command[0], command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
+    return ours
+
+
+def serve(control_fd: int) -> None:
+    """Makes this process a pipe server, until its client is gone and all pipes are closed."""
+    os.dup2(control_fd, 0)
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, 1)
+    os.dup2(null, 2)
+    process.close_range(3)
+    control = socket.socket(fileno=0)
+    poller = select.epoll()
+    poller.register(control, select.EPOLLIN)
+    held: dict[int, tuple[socket.socket, int]] = {}
+
+    def work(channel: socket.socket, pipe: int) -> None:
+        try:
+            while True:
+                _answer(channel, pipe)
+        except TimeoutError:
+            poller.modify(channel, _ONCE)
+        except (OSError, EOFError):
+            os.close(pipe)
+            poller.unregister(channel)
+            del held[channel.fileno()]
+            channel.close()
+
+    has_client = True
+    while has_client or held:
+        for fd, _ in poller.poll(-1 if has_client else _IDLE_S / 10):
+            if fd != control.fileno():
+                try:
+                    _thread.start_new_thread(work, held[fd])
+                except RuntimeError:  # The node is out of threads for now.
+                    time.sleep(_IDLE_S)
+                    poller.modify(fd, _ONCE)
+                continue
+            message, descriptors = fdstore.receive(control)
+            if message is None:
+                has_client = False
+                poller.unregister(control)
+            elif len(descriptors) == 2:
+                channel = socket.socket(fileno=descriptors[0])
+                channel.settimeout(_IDLE_S)
+                held[channel.fileno()] = (channel, descriptors[1])
+                poller.register(channel, _ONCE)
+            elif descriptors:  # There was no room for the pipe. The client sees the end of the channel.
+                os.close(descriptors[0])
+
+
+def _answer(channel: socket.socket, pipe: int) -> None:
+    name, argument = marshal.loads(channel.recv(_MESSAGE_BYTES))  # noqa: S302 -- from our own socket pair
+    result: tuple[int | None, Any]
+    try:
+        result = (0, _CALLS[name](pipe, argument))
+    except OSError as error:
+        result = (error.errno, None)
+    channel.send(marshal.dumps(result))
+
+
+if __name__ == "__main__":
+    serve(0)
