@@ -57,8 +57,9 @@ async def test_every_request_is_checked(cluster: QuotaCluster) -> None:
     for memory_mib in (200, 50):
         await cluster.apply(stack(sized(2, memory_mib)))
         await cluster.converge()
-    await cluster.set_team(tasks=2, memory_bytes=100 * MIB)
+    await cluster.set_team(memory_bytes=400 * MIB)
     await cluster.settled()
+    await cluster.set_team(tasks=2, memory_bytes=100 * MIB)
     everywhere, job, global_job = (sized(0, 10, "other") for _ in range(3))
     getattr(everywhere.mode, "global").SetInParent()
     global_job.mode.global_job.SetInParent()

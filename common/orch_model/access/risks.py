@@ -28,6 +28,14 @@ from orch_model.access.privileges import (
 ORDINARY_PRIVILEGES: Final = (f"{DOCKER_API}read", "bind-ro:/etc/localtime", "bind-ro:/etc/timezone")
 _ROOT: Final = frozenset({PRIVILEGED, "host-pid", DEVICE_RULES, ADMIN_SOCKET})
 _SAFE: Final = frozenset({GPUS, f"{DOCKER_API}read", f"{DOCKER_API}deploy"})
+#: Every container has these unless it drops them.
+_SAFE_CAPABILITIES: Final = frozenset(
+    CAPABILITY + name
+    for name in (
+        "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "SETFCAP",
+        "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+    )
+)  # fmt: skip
 #: All of a host's programs keep files or sockets in these.
 _COMMON_PATHS: Final = ("/tmp", "/var/tmp", "/var/log", "/var/log/journal", "/var/mail")  # noqa: S108
 #: Devices that give no access to disks or memory, by the start of their path.
@@ -65,7 +73,7 @@ def is_safe_for_team(privilege: str) -> bool:
     if kind == DEVICE:
         return not amounts_to_root(privilege)
     if not path:
-        return privilege in _SAFE
+        return privilege in _SAFE | _SAFE_CAPABILITIES
     if kind == BIND_READ_ONLY and path in _PUBLIC_PATHS:
         return True
     return not amounts_to_root(BIND + path) and path not in _COMMON_PATHS

@@ -38,7 +38,7 @@ def out_of_scope(team: str, what: str) -> PermissionDenied:
     """Returns the error for something that does not belong to the caller's team."""
     return PermissionDenied(
         f"cannot access {what}",
-        f"it does not belong to team {team}, which has the names {team_names(team)}",
+        f"it does not belong to team {team}, which has the names {team_names(team)} unless they are reserved",
         f"use one of your own (see orch team inspect {team}), or ask an admin",
         denial=Denial.SCOPE,
     )

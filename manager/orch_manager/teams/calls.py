@@ -12,10 +12,17 @@ from orch_manager.admission.neighbours import reliance_warnings
 from orch_manager.admission.quotas import check_new_quota, requested_usage
 from orch_manager.state.owners import all_teams, team_of
 from orch_manager.state.queries import name_of
+from orch_manager.state.volume_copies import node_name
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_manager.teams.stored_specs import drop_rollback_target, fit_service, stored_excesses
+from orch_manager.teams.stored_specs import (
+    check_quota_during_updates,
+    drop_rollback_target,
+    fit_service,
+    open_tasks,
+    stored_excesses,
+)
 from orch_manager.teams.transfers import (
     Named,
     describe_object,
@@ -36,9 +43,10 @@ from orch_model.access.risks import is_safe_for_team
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import ADMINISTRATORS, starts_with_team, stated_team
 from orch_model.images.image_mounts import all_images
+from orch_model.services.task_counts import down_nodes
 from orch_proto import defaults
 from orch_proto.control_pb2 import RemoveTeamRequest, SetTeamRequest, TeamChange, TeamSummary
-from orch_proto.objects_pb2 import Cluster, Network, Service, Stack, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, Team
 from orch_rpc.access import is_admin
 from orch_rpc.callers import Caller
@@ -96,7 +104,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     cluster.teams[team.name].CopyFrom(team)
     transaction.update(cluster)
     if problems := _problems(transaction) - known_problems:
-        advice = "allow that too, or change or remove what uses it and wait for its tasks to stop"
+        advice = _how_to_fit(transaction, team, old)
         if request.adopt:
             advice += "; --except STACK leaves a stack to the administrators"
         raise FailedPrecondition(what, f"this would not be allowed: {_listed(problems)}", advice)
@@ -105,6 +113,8 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
             change.warnings.extend(fit_service(transaction, service))
     if request.adopt or _quota(team) != _quota(old):
         check_new_quota(transaction, team, what)
+    if request.adopt or not old.HasField("memory_bytes") or team.memory_bytes < old.memory_bytes:
+        check_quota_during_updates(transaction, team, what)
     for name in set(team.networks) - set(old.networks):
         for network in transaction.find(Network, name=name):
             transaction.update(copy_of(network))  # tells the team's watches of it
@@ -275,6 +285,17 @@ def _problems(reader: StoreReader) -> set[str]:
         for item in owned
         if not isinstance(item, Stack) and (excesses := stored_excesses(reader, item))
     }
+
+
+def _how_to_fit(reader: StoreReader, team: Team, old: Team) -> str:
+    advice = "allow that too, or change or remove what uses it and wait for its tasks to stop"
+    if set(team.constraints) - set(old.constraints):
+        advice += "; move a service with orch service update --constraint-add, or with its data by orch volume move"
+    used = {task.node_id for service in reader.find(Service, team=team.name) for task in open_tasks(reader, service)}
+    if down := used.intersection(down_nodes(reader.all(Node))):
+        names = _listed(node_name(reader, node_id) for node_id in down)
+        advice += f"; tasks on nodes that are down ({names}) count until you start or remove those nodes"
+    return advice
 
 
 def _listed(items: Iterable[str]) -> str:

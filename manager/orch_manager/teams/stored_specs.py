@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from orch_manager.admission.allowance import Allowance, Excess, describe_excesses, set_team_constraints
+from orch_manager.admission.quotas import requested_usage
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
+from orch_manager.state.quotas import lacks_memory_limit
+from orch_manager.state.volume_copies import CURRENT, local_volumes, stays_with_volumes
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import first_violated
-from orch_model.services.modes import is_standalone
-from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task, Volume
-from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_model.services.modes import is_global, is_standalone
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task, Volume, VolumeCopy
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
+from orch_rpc.errors import FailedPrecondition
 
 
 def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
@@ -49,11 +55,8 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
     earlier = (task for task in active_templates(reader, item) if task != item.spec.task)
     found += [excess for task in earlier for excess in allowance.task_excesses(task)]
     found += [Excess(f"a pod with {name_of(mate)}") for mate in pod_services(reader, item) if mate.team != item.team]
-    constraints = tuple(team_of(reader, item.team).constraints)
-    for task in open_tasks(reader, item):
-        node = reader.get(Node, task.node_id)
-        if node is not None and (broken := first_violated(constraints, node)):
-            found.append(Excess(f"node {name_of(node)} (which does not meet {broken})"))
+    if constraints := tuple(team_of(reader, item.team).constraints):
+        found += _excluded_nodes(reader, item, constraints)
     return list(dict.fromkeys(found))
 
 
@@ -63,6 +66,50 @@ def drop_rollback_target(service: Service, excesses: list[Excess]) -> str:
     service.previous_spec_version = 0
     why = describe_excesses("its previous version", excesses)
     return f"service {name_of(service)} can no longer be rolled back: {why}"
+
+
+def _excluded_nodes(reader: StoreReader, service: Service, constraints: tuple[str, ...]) -> Iterator[Excess]:
+    """Yields what a team's constraints take from a service. An idle service or a job needs nodes without any task."""
+    used = [("node", task.node_id) for task in open_tasks(reader, service)]
+    used += [(f"volume {copy.volume} on", copy.node_id) for copy in _needed_copies(reader, service)]
+    for what, node_id in used:
+        node = reader.get(Node, node_id)
+        if node is not None and (broken := first_violated(constraints, node)):
+            yield Excess(f"{what} {name_of(node)} (which does not meet {broken})")
+    for spec in active_specs(service):
+        own = tuple(spec.task.placement.constraints)
+        nodes = [node for node in reader.all(Node) if not first_violated(own, node)]
+        if nodes and all(first_violated(constraints, node) for node in nodes):
+            yield Excess("only nodes that the team may not use")
+
+
+def _needed_copies(reader: StoreReader, service: Service) -> Iterator[VolumeCopy]:
+    """Yields the copies of volumes that a service's next tasks would wait for."""
+    if is_global(service) or not stays_with_volumes(service.spec.task):
+        return
+    for copy in reader.find(VolumeCopy, service_name=name_of(service)):
+        slots = (slot for entry in copy.replicas for slot in entry.slots)
+        examples = (task_states.new_task(service, slot, task_id="", now_ms=0) for slot in slots)
+        if copy.state == CURRENT and any(copy.volume in local_volumes(task) for task in examples):
+            yield copy
+
+
+def check_quota_during_updates(reader: StoreReader, team: Team, what: str) -> None:
+    """Checks a new or lower memory quota against the previous versions that can still get tasks.
+
+    Raises:
+        FailedPrecondition: those tasks could not restart under it.
+    """
+    services = [copy_of(service) for service in reader.find(Service, team=team.name) if not service.pending_delete]
+    updating = [service for service in services if len(active_specs(service)) > 1]
+    if not updating or not team.HasField("memory_bytes"):
+        return
+    for service in updating:
+        service.spec.task.CopyFrom(service.previous_spec.task)
+    lacks_limit = any(lacks_memory_limit(team, service.spec.task) for service in updating)
+    if lacks_limit or requested_usage(reader, services).memory_bytes > team.memory_bytes:
+        why = "a previous version that can still run has no memory limit, or one that exceeds the quota"
+        raise FailedPrecondition(what, why, f"finish the update of {', '.join(sorted(map(name_of, updating)))} first")
 
 
 def fit_service(transaction: Transaction, service: Service) -> list[str]:
