@@ -162,7 +162,7 @@ def test_remote_contexts_and_limited_users(playground: Playground, api: ApiClien
         add_docker_api(app, lambda _http: backend)
         async with test_utils.TestClient(test_utils.TestServer(app)) as client:
             for query, answer in (
-                ("t=bank", "team kiln has only the stacks"),
+                ("t=bank", "team kiln builds only"),
                 ("networkmode=host", "host's network needs"),
                 (f"remote={url}/text", "download failed"),
                 ("t=kiln_web", "Successfully tagged"),

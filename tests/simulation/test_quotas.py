@@ -54,10 +54,10 @@ def simulated(scenario: Callable[[QuotaCluster], Awaitable[None]]) -> Callable[[
 @simulated
 async def test_every_request_is_checked(cluster: QuotaCluster) -> None:
     """No kind of request or service exceeds a quota, a refusal changes nothing, and other stacks are unaffected."""
+    await cluster.set_team(memory_bytes=400 * MIB)
     for memory_mib in (200, 50):
         await cluster.apply(stack(sized(2, memory_mib)))
         await cluster.converge()
-    await cluster.set_team(memory_bytes=400 * MIB)
     await cluster.settled()
     await cluster.set_team(tasks=2, memory_bytes=100 * MIB)
     everywhere, job, global_job = (sized(0, 10, "other") for _ in range(3))

@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
-from orch_manager.control.volume_transfers.planning import Plan, check_target
+from orch_manager.control.volume_transfers.planning import Plan, check_target, suitable_targets
+from orch_model.access.image_scope import ImageScope
 from orch_model.access.risks import is_safe_for_team
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
-from orch_rpc.errors import FailedPrecondition
+from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.config import HOST_NETWORK_CAPABILITIES
 from simulation.cluster import MIB, SimulatedCluster, service, stack
@@ -99,3 +100,21 @@ def test_default_capabilities_need_no_force() -> None:
     """A service that drops all and adds some of them back has less than any other."""
     safe = {name for name in NUMBERS if is_safe_for_team(name.replace("CAP_", "cap:"))}
     assert safe == set(HOST_NETWORK_CAPABILITIES)
+
+
+@simulated
+async def test_an_unused_volume_goes_to_its_teams_nodes(cluster: SimulatedCluster) -> None:
+    """Otherwise a stack that is deployed after an import could not reach its data."""
+    await deploy(cluster, service("web", 0))
+    await asyncio.sleep(10)
+    await cluster.set_team(constraints=["node.id==node1"])
+    assert suitable_targets(cluster.store, "cannot import", ["shop_new"], "") == ["node1"]
+
+
+@simulated
+async def test_a_wrong_name_is_explained(cluster: SimulatedCluster) -> None:
+    """These are the names that `docker compose build` and `docker run -v data:/data` choose."""
+    await start_database(cluster)
+    with pytest.raises(PermissionDenied, match=r"uses volume data.*named like shop_data"):
+        await cluster.apply(stack(database()))
+    assert "builds only shop_* and shop-*_*" in str(ImageScope("shop").refusal("shop-web"))

@@ -9,7 +9,6 @@ from orch_model.access.teams import (
     TeamsByName,
     is_reserved,
     starts_with_team,
-    team_names,
     team_with_name,
 )
 from orch_model.images.registries import DEFAULT_REGISTRY
@@ -55,8 +54,9 @@ class ImageScope:
         if "@" in reference:
             return what, "only a registry can assign a digest", "leave out the @ part"
         if "/" in name or "_" not in name or not starts_with_team(name, self.team):
-            why = f"other stacks could run it, and team {self.team} has only the names {team_names(self.team)}"
-            return what, why, f"use a name of the form STACK_NAME, such as {self.team}_web:1"
+            why = f"other stacks could run it, and team {self.team} builds only {self.team}_* and {self.team}-*_*"
+            advice = f"use a name of the form STACK_NAME, such as {self.team}_web:1 (in a Compose file, set image)"
+            return what, why, advice
         return None
 
 

@@ -87,6 +87,8 @@ class Allowance:
         current_call().privileges = tuple(fewest_rules(item.value for item in everything if item.option == "--allow"))
         why = "; ".join(describe_excesses(subject, excesses) for subject, excesses in found.items())
         advice = "leave that out, or have an admin run it under a name that is not the team's"
+        if any(excess.denial == Denial.SCOPE and not excess.option for excess in everything):
+            advice = f"use the team's own objects (named like {self._team.name}_data), {advice}"
         if command := allowing_command(self._team, everything, self._used_ports(specs)):
             advice = f"leave that out, or have an admin run: {command}"
         raise PermissionDenied(

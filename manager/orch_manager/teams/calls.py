@@ -111,10 +111,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     for service in transaction.all(Service):
         if service.team:
             change.warnings.extend(fit_service(transaction, service))
-    if request.adopt or _quota(team) != _quota(old):
-        check_new_quota(transaction, team, what)
-    if request.adopt or not old.HasField("memory_bytes") or team.memory_bytes < old.memory_bytes:
-        check_quota_during_updates(transaction, team, what)
+    _check_quota(transaction, team, old, what, adopt=request.adopt)
     for name in set(team.networks) - set(old.networks):
         for network in transaction.find(Network, name=name):
             transaction.update(copy_of(network))  # tells the team's watches of it
@@ -169,6 +166,13 @@ def _members(reader: StoreReader, name: str) -> list[str]:
 
 def _admin_specs(reader: StoreReader) -> list[ServiceSpec]:
     return [service.spec for service in reader.all(Service) if not service.team and not service.pending_delete]
+
+
+def _check_quota(reader: StoreReader, team: Team, old: Team, what: str, *, adopt: bool) -> None:
+    if adopt or _quota(team) != _quota(old):
+        check_new_quota(reader, team, what)
+    if adopt or not old.HasField("memory_bytes") or team.memory_bytes < old.memory_bytes:
+        check_quota_during_updates(reader, team, what)
 
 
 def _quota(team: Team) -> list[int | None]:

@@ -9,7 +9,7 @@ from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import task_states
-from orch_manager.state.owners import owner_by_name
+from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_deletable, require_room
 from orch_manager.store.schema import copy_of
@@ -219,6 +219,9 @@ def suitable_targets(
         FailedPrecondition: there is none.
     """
     tasks = _with_requirements(dependents(reader, volumes, source) if source else _future_users(reader, volumes))
+    # Nothing may mount the volumes yet, but their team must be able to.
+    teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
+    constraints = tuple(constraint for team in teams for constraint in team.constraints)
     found, obstacles = [], []
     for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
         name, copies = info.node.description.hostname, [copy_on(reader, each, info.node.id) for each in volumes]
@@ -230,6 +233,8 @@ def suitable_targets(
             obstacles.append((0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif obstacle := _obstacle(tasks, info):
             obstacles.append((0, *obstacle))
+        elif broken := first_violated(constraints, info.node):
+            obstacles.append((1, f"{name} does not meet its team's constraint {broken}", "add a node, or name one"))
         else:
             found.append((info.total, name, info.node.id))
     if not found:
