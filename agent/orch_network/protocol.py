@@ -111,6 +111,11 @@ class Network:
     #: Whether tasks are kept from reaching each other and from resolving the network's names.
     isolated: bool = False
 
+    @property
+    def wireguard_port(self) -> int:
+        """The UDP port for encrypted traffic between nodes."""
+        return self.vxlan_port + 1
+
 
 @dataclass(frozen=True, slots=True)
 class TaskAddress:

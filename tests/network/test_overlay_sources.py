@@ -64,6 +64,12 @@ def wire(lab: Lab, net: NetworkClient, request: pytest.FixtureRequest) -> Iterat
         yield Wire(lab, node, sender, victim)
 
 
+def attach_attacker(net: NetworkClient, vxlan_port: int = VXLAN_PORT) -> str:
+    """Returns the namespace of a task on another network."""
+    net.network_set(replace(BACK, vxlan_port=vxlan_port, subnet6="fd00:2::/64", gateway6="fd00:2::1"))
+    return net.attach(Task("attacker", (TaskAddress(BACK.id, "10.0.2.5", "fd00:2::5"),), BACK.id))
+
+
 def test_only_nodes_send_into_an_overlay(wire: Wire, net: NetworkClient) -> None:
     """A node is known from the table of peers or from its tasks, until neither names it."""
     web = replace(service("web", ""), remotes=(Remote("10.0.1.6", wire.sender),))
@@ -126,12 +132,40 @@ def test_another_program_keeps_its_vxlan(wire: Wire, lab: Lab) -> None:
 
 def test_a_node_forwards_no_vxlan_to_another(wire: Wire, lab: Lab, net: NetworkClient) -> None:
     """Masquerading would give it the node's address. This task's own network has another port, as during a change."""
-    other = replace(BACK, vxlan_port=7789, subnet6="fd00:2::/64", gateway6="fd00:2::1")
-    net.network_set(other)
-    attacker = net.attach(Task("attacker", (TaskAddress(other.id, "10.0.2.5", "fd00:2::5"),), other.id))
+    attacker = attach_attacker(net, vxlan_port=7789)
     net.peers_set([Peer(wire.sender)])
     assert until(lambda: arrives(attacker, (wire.sender, 7), lab.client_path)) == wire.node
     assert not arrives(attacker, (wire.sender, VXLAN_PORT), lab.client_path)
+    net.peers_set([])
+    assert not arrives(attacker, (wire.sender, VXLAN_PORT), lab.client_path), "it may be a node's second address"
+
+
+@pytest.mark.parametrize("offset", [0, 1], ids=["vxlan", "wireguard"])
+def test_a_task_gets_no_traffic_between_nodes(wire: Wire, lab: Lab, net: NetworkClient, offset: int) -> None:
+    """It sends from their port, so that another node's packets look like replies. It begins before they use it."""
+    family, port = family_of(wire.node), 7789 + offset
+    net.peers_set([Peer(wire.sender)])
+    with udp_socket(attach_attacker(net), 0.1, family) as attacker, udp_socket(lab.client_path, 0.1, family) as peer:
+        attacker.bind(("", port))
+        peer.bind(("", 40_000))
+
+        def intercepts() -> bool:
+            attacker.sendto(b"?", (wire.sender, 40_000))
+            with suppress(TimeoutError):
+                peer.recv(1)
+            peer.sendto(vxlan_packet(VNI, wire.node, VICTIM, 7), (wire.node, port))
+            with suppress(TimeoutError):
+                return bool(attacker.recv(1))
+            return False
+
+        until(lambda: arrives(lab.task_path("attacker"), (wire.sender, 7), lab.client_path))
+        until(net.flows_settle)
+        assert intercepts()
+        net.network_set(replace(FRONT, vni=VNI, underlay=wire.node, vxlan_port=7789))
+        until(net.flows_settle)
+        assert not intercepts()
+        if not offset:
+            assert wire.victim.recv(1)
 
 
 def test_the_shipped_firewall_names_no_nodes(wire: Wire, net: NetworkClient) -> None:

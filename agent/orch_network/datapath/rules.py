@@ -7,6 +7,7 @@ The node and each router have one table per address family in use, with the same
             bridges    (link . link)             bridges in use, each paired with itself
             peers                                the other nodes, which may send VXLAN
             overlays   (port . VNI)              the unencrypted overlays, with their ports in overlay_ports
+            data_path_ports                      the ports of VXLAN and WireGuard, from which no task may send
     router  backends   (VIP . slot)              -> task address
             published  (protocol . port . slot)  -> task address . port
             routes     (protocol . port)         -> task address . port
@@ -69,6 +70,8 @@ NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 NODE_ROUTE_USERS = "route_users"
 #: The node's sets that filter VXLAN.
 NODE_PEERS, NODE_OVERLAYS, NODE_OVERLAY_PORTS = "peers", "overlays", "overlay_ports"
+#: The node's set of the ports on which it receives the traffic of other nodes' tasks.
+NODE_DATA_PATH_PORTS = "data_path_ports"
 _NODE_BRIDGES = ElementSet("bridges", (TYPE_IFNAME, TYPE_IFNAME), timeout_ms=60_000)
 #: The names of a router's three maps and its hairpin set.
 ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_ROUTES, ROUTER_HAIRPIN = "backends", "published", "routes", "hairpin"
@@ -92,6 +95,7 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
         ElementSet(NODE_PEERS, (address,)),
         ElementSet(NODE_OVERLAYS, (TYPE_INET_SERVICE, TYPE_CLASSID)),
         ElementSet(NODE_OVERLAY_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
+        ElementSet(NODE_DATA_PATH_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
         _NODE_BRIDGES,
     )
 
@@ -226,6 +230,8 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     forward: tuple[NftRule, ...] = (
         # Once it is masqueraded, by orch or by another program, the other node would take it for this node's.
         _rule(*_vxlan_from_stranger(family), x.destination_address(family, R0), x.member(NODE_PEERS, R0), x.drop()),
+        # Nodes have other addresses too, and a router may still guard the previous port.
+        _rule(*from_routers, *_vxlan_from_stranger(family), x.drop()),
         _rule(*to_route_address, x.drop()),
         # Published ports are the only way into a network, from outside or from another network.
         # This also stops a flow that began while a firewall reload had deleted the table.
@@ -239,6 +245,11 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     )
     if only_own_links:
         forward += _only_own_links()
+    # Another node's packets to such a port would count as replies, and go to the task. Masquerading may pick the port
+    # by itself, so this rule comes after it. The kernel stores no flow whose first packet is dropped.
+    keep_data_path_ports = _rule(
+        *from_routers, x.layer4_protocol(R0), x.source_port(R1), x.member(NODE_DATA_PATH_PORTS, R0), x.drop()
+    )
     return Ruleset(
         chains=(
             (Chain(limits.USER_CHAIN), None),
@@ -257,6 +268,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
                     _rule(*from_routers, *not_to_routers, *from_uplink_pool, x.masquerade()),
                 ),
             ),
+            (Chain("masqueraded", "filter", HOOK_POSTROUTING, PRIORITY_SRCNAT + 1), (keep_data_path_ports,)),
         ),
         sets=_node_sets(family),
     )

@@ -13,6 +13,7 @@ from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import (
+    NODE_DATA_PATH_PORTS,
     NODE_PUBLISHED,
     NODE_PUBLISHED_AT,
     NODE_ROUTE_USERS,
@@ -69,7 +70,7 @@ class NodeTable:
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
         #: UDP ports that were opened, closed or moved since their flows were last examined.
         self._redirected_ports: set[int] = set()
-        #: Whether UDP flows may have missed a change of any port, because of a restart or a repair.
+        #: Whether UDP flows may have missed a change of any port, because of a restart, a repair or a new data path.
         self._doubts_all_ports = True
         self._had_user_rules = False
         #: Whether the operator's chain was deleted with its rules, and has been empty since.
@@ -131,6 +132,8 @@ class NodeTable:
 
     def commit(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
         """Applies a change of the desired elements to the kernel."""
+        if after.get(NODE_DATA_PATH_PORTS):
+            self._doubts_all_ports = True
         batch = self._nftables.batch("change the node's sets")
         for set_name, elements in after.items():
             change_elements(batch, set_name, before[set_name], elements)
@@ -164,7 +167,7 @@ class NodeTable:
         return []
 
     def flush_redirected_flows(self, local_addresses: Callable[[Family], Collection[bytes]]) -> int:
-        """Deletes the UDP flows that no longer lead where their published port does, and returns their number."""
+        """Deletes the UDP flows that no longer lead where their port does, and returns their number."""
         ports = None if self._doubts_all_ports else self._redirected_ports
         if ports is not None and not ports:
             return 0
@@ -178,11 +181,13 @@ class NodeTable:
             return at_address or self._elements[NODE_PUBLISHED].get(port)
 
         def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
+            if port_words("udp", reply.port) in self._sets[NODE_DATA_PATH_PORTS] and _is_uplink(original.source):
+                return True  # a task sent from this port before the nodes used it
             if router := router_of(original):
                 return reply.source != router
             if router := router_of(reply):  # the port's previous user sent first, so its peer's datagrams are replies
                 return original.source != router
-            return reply.source != original.destination and any(reply.source in pool for pool in _UPLINK_POOLS)
+            return reply.source != original.destination and _is_uplink(reply.source)
 
         count = conntrack.flush_udp(self._nftables.netlink, self._family, ports, is_stale)
         self._redirected_ports.clear()
@@ -194,8 +199,12 @@ class NodeTable:
         return (
             port in self._elements[NODE_PUBLISHED]
             or flow.destination + port in self._elements[NODE_PUBLISHED_AT]
-            or any(flow.source in pool for pool in _UPLINK_POOLS)
+            or _is_uplink(flow.source)
         )
+
+
+def _is_uplink(address: bytes) -> bool:
+    return any(address in pool for pool in _UPLINK_POOLS)
 
 
 def _lost_rules_warning(family: Family) -> tuple[str, str]:

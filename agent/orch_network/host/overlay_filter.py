@@ -1,4 +1,4 @@
-"""Keeps the sets with which the node's table admits VXLAN only from other nodes.
+"""Keeps the sets with which the node's table admits VXLAN only from other nodes, and keeps it from tasks.
 
 A node counts while the table of peers or any router names it. So whatever this node sends to can answer, even if the
 leader has sent no table, as for the network of a doctor run.
@@ -12,7 +12,15 @@ from contextlib import ExitStack
 
 from orch_network.addresses import IPV4, IPV6, Family, family_of
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules import NODE_OVERLAY_PORTS, NODE_OVERLAYS, NODE_PEERS, port_word, port_words, vni_word
+from orch_network.datapath.rules import (
+    NODE_DATA_PATH_PORTS,
+    NODE_OVERLAY_PORTS,
+    NODE_OVERLAYS,
+    NODE_PEERS,
+    port_word,
+    port_words,
+    vni_word,
+)
 
 #: By set name and key.
 Elements = dict[str, dict[bytes, bytes]]
@@ -22,7 +30,7 @@ _Element = tuple[Family, str, bytes]
 
 def _empty_sets() -> Elements:
     """The peers come first, so that a repair admits them before it shuts out the rest."""
-    return {NODE_PEERS: {}, NODE_OVERLAYS: {}, NODE_OVERLAY_PORTS: {}}
+    return {NODE_PEERS: {}, NODE_OVERLAYS: {}, NODE_OVERLAY_PORTS: {}, NODE_DATA_PATH_PORTS: {}}
 
 
 class OverlayFilter:
@@ -39,12 +47,15 @@ class OverlayFilter:
         self._count(_node_elements(added), _node_elements(removed))
 
     def put_network(self, router: Router) -> None:
-        """Guards a network's current port and VNI. An encrypted network has no socket on the host."""
+        """Guards a network's current ports and VNI. An encrypted network has no VXLAN socket on the host."""
         elements: list[_Element] = []
-        if (vxlan := router.overlay.desired) and not router.network.encrypted:
+        if vxlan := router.overlay.desired:
             family = family_of(vxlan.local)
-            elements.append((family, NODE_OVERLAYS, port_word(vxlan.port) + vni_word(vxlan.vni)))
-            elements.append((family, NODE_OVERLAY_PORTS, port_words("udp", vxlan.port)))
+            elements.append((family, NODE_DATA_PATH_PORTS, port_words("udp", vxlan.port)))
+            elements.append((family, NODE_DATA_PATH_PORTS, port_words("udp", router.network.wireguard_port)))
+            if not router.network.encrypted:
+                elements.append((family, NODE_OVERLAYS, port_word(vxlan.port) + vni_word(vxlan.vni)))
+                elements.append((family, NODE_OVERLAY_PORTS, port_words("udp", vxlan.port)))
         before = self._by_network.get(router.network.id, [])
         self._by_network[router.network.id] = elements
         self._count(elements, before)

@@ -164,6 +164,7 @@ class NetworkController:
         except BaseException:
             self._remove_network(router)
             raise
+        self.flows.schedule()
 
     def _update_network(self, router: Router, network: Network) -> bool:
         """Applies new overlay settings and added subnets. Returns False if an immutable setting differs."""
@@ -175,6 +176,7 @@ class NetworkController:
         self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": router.uplink.index})
         router.update(network)
         self.repair_router(router)
+        self.flows.schedule()
         if network.extra_subnets != current.extra_subnets:
             for task_id in router.tasks:
                 if len(self.tasks[task_id].networks) > 1:
@@ -235,7 +237,7 @@ class NetworkController:
             return None
         largest = max(other.network.mtu for other in (router, *self.routers.values()) if other.network.encrypted)
         mtu = largest + vxlan.overhead_bytes(family_of(desired.local))
-        return self.encryption.vxlan_netlink(desired.local, desired.port + 1, mtu)
+        return self.encryption.vxlan_netlink(desired.local, router.network.wireguard_port, mtu)
 
     def network_remove(self, network_id: str) -> None:
         """Removes a network and its services, if it exists. Raises Conflict while tasks or ports use it."""
