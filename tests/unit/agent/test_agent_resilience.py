@@ -117,7 +117,7 @@ def test_events_outlive_the_agent(tmp_path: Path, *, is_damaged: bool) -> None:
         await asyncio.wait([running])
         if is_damaged:
             (tmp_path / EVENTS_FILE).write_bytes((tmp_path / EVENTS_FILE).read_bytes()[:-1])
-        return [event.action async for event in EventHistory(tmp_path).read(ObjectEventsRequest(), "")]
+        return [event.action async for event in EventHistory(tmp_path).read(ObjectEventsRequest())]
 
     assert asyncio.run(scenario()) == (["start"] if is_damaged else ["start", "die"])
 
