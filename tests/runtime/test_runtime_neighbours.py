@@ -22,6 +22,8 @@ from orch_runtime.names import DEFAULT_POOL_SIZE
 from orch_runtime.supervisor.core import MAX_IN_FLIGHT
 from runtime.runtime_node import BUSYBOX, RuntimeNode, kill_and_wait, wait_for
 
+pytestmark = pytest.mark.promise
+
 
 def _memory(pid: int) -> bytes:
     """Returns the writable memory of a process, which includes its command line and its environment."""

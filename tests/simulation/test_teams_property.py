@@ -224,8 +224,7 @@ def changed_owners(events: list[Any]) -> set[str]:
 @pytest.mark.parametrize(
     "seed",
     [
-        0,
-        *(pytest.param(seed, marks=pytest.mark.promise) for seed in range(1, 13)),
+        *(pytest.param(seed, marks=pytest.mark.promise) for seed in range(13)),
         *(pytest.param(seed, marks=pytest.mark.long) for seed in range(13, 100)),
     ],
 )
