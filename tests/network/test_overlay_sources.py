@@ -26,6 +26,9 @@ from network.netlab import (
 )
 from orch_network.limits import VXLAN_PORT
 from orch_network.protocol import Peer, Remote, Task, TaskAddress
+from process_state import in_network_namespace
+
+pytestmark = pytest.mark.promise
 
 VNI, VICTIM = 4711, "10.0.1.5"
 _UDP_SEGMENT = 103  # linux/udp.h
@@ -173,3 +176,20 @@ def test_the_shipped_firewall_names_no_nodes(wire: Wire, net: NetworkClient) -> 
     net.peers_set([Peer(wire.sender)])
     tool(wire.lab.node_path, "nft", "-f", FIREWALL)
     assert not wire.injects()
+
+
+def test_a_task_gets_no_connection_to_its_node(wire: Wire, lab: Lab, net: NetworkClient) -> None:
+    """It connects to a client from port 443, so that the client's connection to that port looks like the reply."""
+    family, path = family_of(wire.node), attach_attacker(net)
+    until(lambda: arrives(path, (wire.sender, 7), lab.client_path))
+    # Like a client behind a firewall, this one does not refuse the task's connection.
+    firewall = "table inet client { chain input { type filter hook input priority 0; tcp flags == syn drop; }; }"
+    tool(lab.client_path, "nft", firewall)
+    with (
+        in_network_namespace(path, socket.socket, family) as attacker,
+        in_network_namespace(lab.client_path, socket.socket, family) as client,
+    ):
+        for end, port, other in ((attacker, 443, (wire.sender, 40_000)), (client, 40_000, (wire.node, 443))):
+            end.bind(("", port))
+            end.settimeout(0.5)
+            assert end.connect_ex(other) != 0

@@ -237,6 +237,8 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
         # This also stops a flow that began while a firewall reload had deleted the table.
         _rule(*to_routers, x.is_original(R0), x.is_untranslated(R0), x.drop()),
         _rule(*to_routers, x.has_no_connection(R0), x.drop()),
+        # A task that has sent from the number of a port of the node would get a client's connection as the reply.
+        _rule(*to_routers, x.is_reply(R0), x.is_tcp_syn(R0), x.drop()),
         # The translation hides a loopback destination from the kernel's check. The node's own packets do not pass here.
         _rule(*to_routers, x.original_destination(family, R0), x.in_subnet(R0, *loopback_pool), x.drop()),
         # A stranger with such a source would pass for the node or one of its tasks.

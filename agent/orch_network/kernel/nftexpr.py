@@ -60,6 +60,13 @@ def source_port(register: int) -> bytes:
     return _payload(register, _PAYLOAD_TRANSPORT, 0, 2)
 
 
+def is_tcp_syn(register: int) -> bytes:
+    """Matches the first packet of a TCP connection: ``tcp flags syn / syn,ack``."""
+    is_tcp = layer4_protocol(register) + equals(register, b"\x06")
+    flags = _payload(register, _PAYLOAD_TRANSPORT, 13, 1)
+    return is_tcp + flags + masked(register, b"\x12") + equals(register, b"\x02")
+
+
 def vxlan_vni(register: int) -> bytes:
     """Loads the VNI of a VXLAN packet and the zero byte after it (RFC 7348): ``@th,96,32``."""
     return _payload(register, _PAYLOAD_TRANSPORT, 12, 4)
