@@ -232,15 +232,21 @@ def check_access(playground: Playground) -> None:
     assert "must belong to a team" in as_user(playground, "all", "ps", ok=False).stderr
 
 
+def upgrade_advice(playground: Playground) -> dict[str, str]:
+    """Returns the command that `orch status` suggests for each finding of the upgrade."""
+    problems = json.loads(playground.orch("status", "--format=json", ok=False).stdout)["problems"]
+    return {each["name"]: each["command"] for each in problems if "--upgrade-reviewed" in each["advice"]}
+
+
 def follow_advice(playground: Playground) -> None:
     """What `orch status` says ends its findings. The nodes have been upgraded with ORCHD_DENY."""
-    problems = json.loads(playground.orch("status", "--format=json", ok=False).stdout)["problems"]
-    commands = {each["name"]: each["command"] for each in problems if "--upgrade-reviewed" in each["advice"]}
+    commands = upgrade_advice(playground)
     assert commands.keys() == {"user all", "stack shop-ops"}
     playground.orch(*shlex.split(commands["stack shop-ops"])[1:], "--force")
     as_user(playground, "ci", "deploy", "--name=shop-ops", playground.file(PRIVILEGED_STACK))
-    assert "shop-ops" not in playground.orch("status", ok=False).stdout
+    assert upgrade_advice(playground).keys() == {"user all"}
     playground.orch("cluster", "update", "--upgrade-reviewed")
+    assert not upgrade_advice(playground)
 
 
 def check_healing(playground: Playground) -> None:
