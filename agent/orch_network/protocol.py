@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, is_dataclass, replace
+from dataclasses import dataclass, field, is_dataclass, replace
 from enum import StrEnum
 from itertools import filterfalse
 from typing import Any, TypeVar
@@ -140,6 +140,9 @@ class Task:
     resolvers: tuple[str, ...] = ()
     #: Services of this stack win when several services share a name.
     stack_id: str = ""
+    #: Whether the task may leave the node only from ports on which nobody else expects clients. A task that sends from
+    #: such a port would get a client's next packets as replies. A change applies only to new links.
+    confined: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

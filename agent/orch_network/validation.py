@@ -122,13 +122,14 @@ def read_task(value: object, where: str = "task") -> Task:
     default_network = fields.optional_identifier("default_network") or (networks[0].network_id if networks else "")
     resolvers = fields.objects("resolvers", limits.DNS_MAX_SERVERS, _read_resolver, ())
     stack_id = fields.optional_identifier("stack_id")
+    confined = fields.boolean("confined", default=False)
     fields.done()
     ids = [network.network_id for network in networks]
     if len(set(ids)) != len(ids):
         raise InvalidRequest(f"{where}: task {task_id} lists a network twice; use one entry per network")
     if default_network and default_network not in ids:
         raise InvalidRequest(f"{where}: default_network {default_network} is not among the networks of task {task_id}")
-    return Task(task_id, networks, default_network, resolvers, stack_id)
+    return Task(task_id, networks, default_network, resolvers, stack_id, confined)
 
 
 def _read_endpoint(value: object, where: str) -> Endpoint:

@@ -7,21 +7,18 @@ import json
 import socket
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 
 from network.client import NetworkClient
-from network.netlab import BACK, FRONT, family_of, tool, udp_socket, until
+from network.conftest import Lab
+from network.netlab import BACK, FRONT, arrives, family_of, tool, udp_socket, until
 from orch_network.addresses import IPV4
 from orch_network.kernel import conntrack
 from orch_network.kernel.netlink import NETLINK_NETFILTER, NetlinkSocket
 from orch_network.protocol import Endpoint, PublishedPort, Service, Task, TaskAddress
 from orch_network.store import DesiredStateStore
 from process_state import in_network_namespace
-
-if TYPE_CHECKING:
-    from network.conftest import Lab
 
 NODE6, CLIENT6 = "2001:db8::1", "2001:db8::2"
 NETWORKS = (
@@ -189,3 +186,50 @@ def test_other_flows_are_neither_parsed_nor_deleted(lab: Lab, net: NetworkClient
     with contextlib.closing(in_network_namespace(lab.node_path, NetlinkSocket, NETLINK_NETFILTER)) as netlink:
         conntrack.flush_udp(netlink, IPV4, {514}, record)
     assert sorted(socket.inet_ntoa(flow.destination) for flow, _ in seen) == [lab.NODE_ADDRESS, lab.CLIENT_ADDRESS]
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("ends", [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), (NODE6, CLIENT6)], ids=["ipv4", "ipv6"])
+@pytest.mark.parametrize("confined", [False, True], ids=["administrators", "team"])
+def test_a_confined_task_gets_no_datagrams_of_others(
+    lab: Lab, net: NetworkClient, ends: tuple[str, str], *, confined: bool
+) -> None:
+    """It sends to a client from a server's port. Other tasks keep that port, and get the client's next datagram."""
+    node, client_address = ends
+    family = family_of(node)
+    host_port = 123
+    published = [port_of("a"), port_of("c", 515), port_of("a", 51820), replace(port_of("c", 51821), host_ip=node)]
+    net.ports_set(published)
+    path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),), confined=confined))
+    until(lambda: arrives(path, (client_address, 7), lab.client_path))
+    until(net.flows_settle)
+    for port in (host_port, *(each.published for each in published)):
+        with udp_socket(path, 5, family) as thief, udp_socket(lab.client_path, 5, family) as client:
+            thief.bind(("", port))
+            client.bind(("", 7000))
+            # The first datagram is dropped if the kernel happens to choose another published port.
+            for _ in range(2):
+                thief.sendto(b"?", (client_address, 7000))
+            _, seen_as = client.recvfrom(1)
+            client.sendto(b"secret", (node, port))
+            client.sendto(b"answer", seen_as)
+            assert thief.recv(100) == (b"answer" if confined else b"secret"), port
+    assert net.reconcile() == []
+
+
+@pytest.mark.promise
+def test_a_confined_task_cannot_draw_a_published_port(lab: Lab, net: NetworkClient) -> None:
+    """It makes the kernel choose source ports until one would be published."""
+    published = range(61000, 61300)
+    net.ports_set([port_of("c", number) for number in published])
+    path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),), confined=True))
+    drawn = set()
+    with udp_socket(lab.client_path, 0.02) as client:
+        client.bind(("", 7000))
+        for port in published:
+            with udp_socket(path) as thief, contextlib.suppress(TimeoutError):
+                thief.bind(("", port))
+                thief.sendto(b"?", (Lab.CLIENT_ADDRESS, 7000))
+                drawn.add(client.recvfrom(1)[1][1])
+    assert drawn
+    assert drawn.isdisjoint(published)

@@ -87,6 +87,7 @@ class TaskNetworks:
             default_network=external[0] if external else "",
             resolvers=tuple(task.spec.container.dns.nameservers),
             stack_id=task.stack_id,
+            confined=bool(task.team),
         )
         try:
             return await self._attach_to_networks(operation, desired)

@@ -10,6 +10,7 @@ from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, mac_of, parse_address, parse_subnet
 from orch_network.datapath.balancing import Changes, LoadBalancer
 from orch_network.datapath.rules import (
+    CONFINED_HOST,
     NODE_HOST,
     ROUTE_HOST,
     ROUTER_BACKENDS,
@@ -43,6 +44,10 @@ class Uplink:
     def route_address(self, family: Family) -> bytes:
         """Returns the second address of the router's end, which receives HAProxy's connections."""
         return self._address(family, ROUTE_HOST)
+
+    def router_addresses(self, family: Family) -> list[bytes]:
+        """Returns all addresses of the router's end. The third is the source of what confined tasks send."""
+        return [self._address(family, host) for host in (ROUTER_HOST, ROUTE_HOST, CONFINED_HOST)]
 
     @property
     def node_mac(self) -> bytes:

@@ -18,6 +18,7 @@ from orch_network.datapath.mtu import repair_mtus
 from orch_network.datapath.overlay import Overlay, node_alias
 from orch_network.datapath.remotes import RouteDelta
 from orch_network.datapath.routing import Routing
+from orch_network.datapath.rules import CONFINED_GROUP
 from orch_network.datapath.task_link import TaskLink, TaskLinkEnd, link_mac, link_name
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
@@ -199,6 +200,8 @@ class Router:
         """Adds a task's link, routes and neighbours in one batch. ``spare`` is an existing link to use, if any."""
         link = TaskLink(task_id, addresses, spare or self._take_index())
         entries = [rt.set_link_alias(link.index, link.name, task_id)]
+        if task_end.confined:
+            entries.append(rt.set_link_group(link.index, link.name, CONFINED_GROUP))
         entries += [rt.replace_route(route) for route in link.routes]
         entries += [rt.replace_neighbour(neighbour) for neighbour in link.neighbours]
         if not spare:

@@ -106,11 +106,11 @@ class Routing:
         repairs, requests = [], []
         family = state.family
         current = {rt.read_address(body) for body in self._link.dump(rt.list_addresses(family))}
-        desired = (
-            ("lo", state.gateway, family.bits),
-            (limits.ROUTER_UPLINK, state.uplink_address, self._uplink.prefix_length(family)),
-            (limits.ROUTER_UPLINK, state.route_address, self._uplink.prefix_length(family)),
-        )
+        desired = [("lo", state.gateway, family.bits)]
+        desired += [
+            (limits.ROUTER_UPLINK, address, self._uplink.prefix_length(family))
+            for address in self._uplink.router_addresses(family)
+        ]
         for name, address, prefix_length in desired:
             link = links.get(name)
             if link is not None and (link.index, address, prefix_length) not in current:

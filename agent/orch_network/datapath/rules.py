@@ -3,6 +3,7 @@
 The node and each router have one table per address family in use, with the same rules::
 
     node    published, published_at              -> the router of the port's network
+            published_ports                      the ports of both maps, from which no confined task may send
             route_users                          who may connect to the routers' addresses for routes
             bridges    (link . link)             bridges in use, each paired with itself
             peers                                the other nodes, which may send VXLAN
@@ -66,6 +67,8 @@ _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESS
 
 #: The node's maps from a port, or an address and port, to the router of the port's network.
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
+#: The node's set of the ports in either map.
+NODE_PUBLISHED_PORTS = "published_ports"
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
 #: The node's sets that filter VXLAN.
@@ -80,6 +83,10 @@ ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_ROUTES, ROUTER_HAIRPIN = "backends", "
 #: Routes use that one, so their ports cannot clash with published ones. The router's two differ only in the last bit.
 UPLINK_HOST_BITS = 3
 NODE_HOST, ROUTER_HOST, ROUTE_HOST = 1, 2, 3
+#: The router's third address. It tells the node that a packet is from a confined task, whose link is in this group.
+CONFINED_HOST, CONFINED_GROUP = 4, 1
+#: The source ports of confined tasks begin with Linux's ephemeral ports. The spare ones lie above those.
+_CONFINED_PORTS, _SPARE_PORTS = range(32768, 65536), range(61000, 65536)
 
 
 def _address_type(family: Family) -> int:
@@ -91,6 +98,7 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
     return (
         ElementSet(NODE_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_AT, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
+        ElementSet(NODE_PUBLISHED_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
         ElementSet(NODE_ROUTE_USERS, (TYPE_UID,)),
         ElementSet(NODE_PEERS, (address,)),
         ElementSet(NODE_OVERLAYS, (TYPE_INET_SERVICE, TYPE_CLASSID)),
@@ -172,6 +180,37 @@ def _only_vxlan_of_nodes(family: Family) -> tuple[NftRule, ...]:
     )
 
 
+def _uplink_pool(family: Family) -> tuple[bytes, int]:
+    if family is IPV6:
+        return limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6
+    return limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH
+
+
+def _is_uplink_host(family: Family, host: int) -> bytes:
+    """Matches if the first register holds this host of any uplink."""
+    pool, length = _uplink_pool(family)
+    mask = (1 << family.bits) - (1 << family.bits - length) + (1 << UPLINK_HOST_BITS) - 1
+    return x.masked(R0, mask.to_bytes(family.size_bytes, "big")) + x.equals(R0, pool[:-1] + bytes((host,)))
+
+
+def _from_port_in(set_name: str) -> bytes:
+    return x.layer4_protocol(R0) + x.source_port(R1) + x.member(set_name, R0)
+
+
+def _masquerade_confined_tasks(family: Family) -> list[NftRule]:
+    """Returns the rules that keep confined tasks from the ports of published services and of the host's servers."""
+    rules = []
+    for protocol in PROTOCOL_NUMBERS.values():
+        match = (
+            *(x.input_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode())),
+            *(x.source_address(family, R0), _is_uplink_host(family, CONFINED_HOST)),
+            *(x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))),
+        )
+        rules.append(_rule(*match, _from_port_in(NODE_PUBLISHED_PORTS), x.masquerade_to(_SPARE_PORTS, random=True)))
+        rules.append(_rule(*match, x.masquerade_to(_CONFINED_PORTS)))
+    return rules
+
+
 def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     """Returns the node's table: published ports, masquerading, network isolation and the operator's chain.
 
@@ -182,17 +221,8 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     to_routers = (x.output_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode()))
     not_from_routers = (x.input_link_name(R0), x.differs(R0, limits.UPLINK_PREFIX.encode()))
     not_to_routers = (x.output_link_name(R0), x.differs(R0, limits.UPLINK_PREFIX.encode()))
-    pool, length = (limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH)
-    if family is IPV6:
-        pool, length = (limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6)
-    from_uplink_pool = (x.source_address(family, R0), x.in_subnet(R0, pool, length))
-    route_mask = (1 << family.bits) - (1 << family.bits - length) + (1 << UPLINK_HOST_BITS) - 1
-    to_route_address = (
-        *to_routers,
-        x.destination_address(family, R0),
-        x.masked(R0, route_mask.to_bytes(family.size_bytes, "big")),
-        x.equals(R0, pool[:-1] + bytes((ROUTE_HOST,))),
-    )
+    from_uplink_pool = (x.source_address(family, R0), x.in_subnet(R0, *_uplink_pool(family)))
+    to_route_address = (*to_routers, x.destination_address(family, R0), _is_uplink_host(family, ROUTE_HOST))
     only_haproxy = (
         _rule(*to_route_address, x.socket_user(R0), x.member(NODE_ROUTE_USERS, R0), x.accept()),
         _rule(*to_route_address, x.is_new_connection(R0), x.reject_prohibited(family)),
@@ -247,10 +277,13 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     )
     if only_own_links:
         forward += _only_own_links()
-    # Another node's packets to such a port would count as replies, and go to the task. Masquerading may pick the port
-    # by itself, so this rule comes after it. The kernel stores no flow whose first packet is dropped.
-    keep_data_path_ports = _rule(
-        *from_routers, x.layer4_protocol(R0), x.source_port(R1), x.member(NODE_DATA_PATH_PORTS, R0), x.drop()
+    # The packets of another node or of a client to such a port would count as replies, and go to the task.
+    # Masquerading may pick the port by itself, so these rules come after it. The kernel stores no flow whose first
+    # packet is dropped.
+    from_confined = (x.is_new_connection(R0), x.original_source(family, R0), _is_uplink_host(family, CONFINED_HOST))
+    keep_ports = (
+        _rule(*from_routers, _from_port_in(NODE_DATA_PATH_PORTS), x.drop()),
+        _rule(*from_confined, _from_port_in(NODE_PUBLISHED_PORTS), x.drop()),
     )
     return Ruleset(
         chains=(
@@ -263,6 +296,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (
+                    *_masquerade_confined_tasks(family),
                     # Connections from the node to 127.0.0.1:PORT. A router cannot reply to a loopback address.
                     _rule(*to_routers, x.source_address(family, R0), x.in_subnet(R0, *loopback_pool), x.masquerade()),
                     # Connections from a task to a published port. Its router would see its own address as the source.
@@ -270,7 +304,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
                     _rule(*from_routers, *not_to_routers, *from_uplink_pool, x.masquerade()),
                 ),
             ),
-            (Chain("masqueraded", "filter", HOOK_POSTROUTING, PRIORITY_SRCNAT + 1), (keep_data_path_ports,)),
+            (Chain("masqueraded", "filter", HOOK_POSTROUTING, PRIORITY_SRCNAT + 1), keep_ports),
         ),
         sets=_node_sets(family),
     )
@@ -299,6 +333,7 @@ def router_ruleset(
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
     came_by_uplink = (x.original_destination(family, R0), x.in_subnet(R0, uplink_address, family.bits - 1))
     hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
+    hide_confined_source = (x.immediate(R2, _sibling(uplink_address, CONFINED_HOST)), x.source_nat(family, R2))
     # Mesh connections use the node's alias as their source, so that the remote router knows where to reply.
     mesh_replies: tuple[NftRule, ...] = ()
     mesh_sources: tuple[NftRule, ...] = ()
@@ -414,6 +449,7 @@ def router_ruleset(
                     ),
                     *mesh_sources,
                     # Networks may have overlapping subnets, so task addresses must not leave the router.
+                    _rule(*to_uplink, x.comes_from_group(R0, CONFINED_GROUP), *hide_confined_source),
                     *(_rule(*to_uplink, x.source_address(family, R0), match, *hide_source) for match in in_subnets),
                 ),
             ),

@@ -15,6 +15,8 @@ class TaskLinkEnd:
     name: str
     index: int
     netns_fd: int
+    #: See `Task.confined`.
+    confined: bool = False
 
 
 @dataclass(slots=True)

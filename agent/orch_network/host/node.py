@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orch_kernel import KernelError
@@ -16,6 +17,7 @@ from orch_network.datapath.rules import (
     NODE_DATA_PATH_PORTS,
     NODE_PUBLISHED,
     NODE_PUBLISHED_AT,
+    NODE_PUBLISHED_PORTS,
     NODE_ROUTE_USERS,
     node_ruleset,
     port_words,
@@ -68,6 +70,8 @@ class NodeTable:
         self._family = nftables.family
         self._forwarding = forwarding
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
+        #: On how many addresses each protocol and port is published.
+        self._port_uses: Counter[bytes] = Counter()
         #: UDP ports that were opened, closed or moved since their flows were last examined.
         self._redirected_ports: set[int] = set()
         #: Whether UDP flows may have missed a change of any port, because of a restart, a repair or a new data path.
@@ -128,7 +132,13 @@ class NodeTable:
             for key, _ in before[set_name].items() ^ elements.items():
                 if key[-8:] == port_words("udp", number := int.from_bytes(key[-4:-2], "big")):
                     self._redirected_ports.add(number)
-        self.commit(before, after)
+        lost, gained = _count_ports(before), _count_ports(after)
+        changed = lost.keys() | gained.keys()
+        ports_before = {port: b"" for port in changed if self._port_uses[port]}
+        self._port_uses.subtract(lost)
+        self._port_uses.update(gained)
+        ports_after = {port: b"" for port in changed if self._port_uses[port]}
+        self.commit({**before, NODE_PUBLISHED_PORTS: ports_before}, {**after, NODE_PUBLISHED_PORTS: ports_after})
 
     def commit(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
         """Applies a change of the desired elements to the kernel."""
@@ -147,7 +157,8 @@ class NodeTable:
         repairs = self._check_user_rules()
         ruleset = node_ruleset(self._family, only_own_links=self._forwarding.is_restricted(self._family))
         repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
-        desired = {**self._elements, **self._sets}
+        self._port_uses = _count_ports(self._elements)
+        desired = {**self._elements, NODE_PUBLISHED_PORTS: dict.fromkeys(self._port_uses, b""), **self._sets}
         repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
         if repairs:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
@@ -201,6 +212,11 @@ class NodeTable:
             or flow.destination + port in self._elements[NODE_PUBLISHED_AT]
             or _is_uplink(flow.source)
         )
+
+
+def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> Counter[bytes]:
+    """Counts the keys of the maps by their protocol and port, with which they end."""
+    return Counter(key[-8:] for elements in maps.values() for key in elements)
 
 
 def _is_uplink(address: bytes) -> bool:
@@ -313,10 +329,10 @@ class HostNetwork:
         request = vxlan.create(limits.OVERLAY_LINK, desired, mac, router.network.mtu, router.fd)
         (vxlan_netlink or self._link).execute([request])
 
-    def flush_flows(self, family: Family, directions: Collection[conntrack.Direction], uplink: bytes) -> None:
+    def flush_flows(self, family: Family, directions: Collection[conntrack.Direction], uplink: Uplink) -> None:
         """Deletes the host's conntrack entries for flushed router flows that used the uplink."""
         if directions:
-            conntrack.flush_uplink_flows(self._nftables.netlink, family, directions, uplink)
+            conntrack.flush_uplink_flows(self._nftables.netlink, family, directions, uplink.router_addresses(family))
 
     def flush_redirected_flows(self) -> int:
         """Makes steady UDP senders follow the ports that were opened, closed or moved. Returns the number of flows."""
@@ -527,7 +543,7 @@ def _uplink_addresses(router: Router) -> list[tuple[bytes, int]]:
 
 def _uplink_neighbours(router: Router, index: int) -> list[rt.Neighbour]:
     """Returns the router's static IPv6 neighbour entries, which replace neighbour discovery."""
-    addresses = (router.uplink.router_address(IPV6), router.uplink.route_address(IPV6)) if router.has_ipv6 else ()
+    addresses = router.uplink.router_addresses(IPV6) if router.has_ipv6 else []
     return [rt.Neighbour(index, address, router.uplink.router_mac) for address in addresses]
 
 

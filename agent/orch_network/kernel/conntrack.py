@@ -196,19 +196,19 @@ def _awaits_reply(entry: dict[int, bytes]) -> bool:
 
 
 def flush_uplink_flows(
-    netlink: NetlinkSocket, family: Family, directions: Collection[Direction], through: bytes
+    netlink: NetlinkSocket, family: Family, directions: Collection[Direction], through: Collection[bytes]
 ) -> None:
     """Deletes the entries of the same flows in the namespace at the other end of an uplink.
 
-    ``through`` is the router's uplink address. Reversing a tuple that is addressed to it identifies the host's entry,
-    for both inbound and outbound connections.
+    ``through`` has the router's uplink addresses. Reversing a tuple that is addressed to one identifies the host's
+    entry, for both inbound and outbound connections.
     """
     header = struct.pack(">BBH", family.number, 0, 0)
     netlink.execute(
         [
             _deletion(header, nested(_TUPLE_ORIG, direction.opposite(family)))
             for direction in directions
-            if direction.destination == through and direction.source_port
+            if direction.destination in through and direction.source_port
         ]
     )
 

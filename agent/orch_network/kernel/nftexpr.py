@@ -22,6 +22,7 @@ _NFT_JUMP = -3
 PROTOCOL_TCP, PROTOCOL_UDP, PROTOCOL_SCTP = 6, 17, 132
 
 IPS_DST_NAT = 0x20
+_NAT_HAS_PORTS, _NAT_RANDOM_PORT = 2, 16  # NF_NAT_RANGE_PROTO_SPECIFIED and _RANDOM_FULLY
 CT_STATE_ESTABLISHED, CT_STATE_RELATED, CT_STATE_NEW = 2, 4, 8
 
 _EXPR_NAME, _EXPR_DATA = 1, 2
@@ -97,6 +98,11 @@ def layer4_protocol(register: int) -> bytes:
     return _expression("meta", _u32(2, 16), _u32(1, register))
 
 
+def comes_from_group(register: int, group: int) -> bytes:
+    """Matches packets from the links of a group: ``iifgroup``."""
+    return _expression("meta", _u32(2, 21), _u32(1, register)) + equals(register, struct.pack("=I", group))
+
+
 def input_link_name(register: int) -> bytes:
     """Loads ``iifname`` (16 bytes)."""
     return _expression("meta", _u32(2, 6), _u32(1, register))
@@ -125,6 +131,11 @@ def connection_state(register: int) -> bytes:
 def connection_status(register: int) -> bytes:
     """Loads ``ct status``."""
     return _expression("ct", _u32(2, 2), _u32(1, register))
+
+
+def original_source(family: Family, register: int) -> bytes:
+    """Loads the source of the flow's first packet: ``ct original ip saddr`` or ``ip6 saddr``."""
+    return _expression("ct", _u32(2, 19 if family is IPV4 else 21), _u32(1, register), attribute(3, b"\0"))
 
 
 def original_destination(family: Family, register: int) -> bytes:
@@ -271,6 +282,14 @@ def _nat(family: Family, kind: int, address_register: int, port_register: int | 
 def masquerade() -> bytes:
     """Applies source NAT to the address of the outgoing link: ``masquerade``."""
     return _expression("masq")
+
+
+def masquerade_to(ports: range, *, random: bool = False) -> bytes:
+    """Applies ``masquerade to :FIRST-LAST``. Without ``random``, a source port that is in the range stays."""
+    flags = _NAT_HAS_PORTS | _NAT_RANDOM_PORT if random else _NAT_HAS_PORTS
+    first = immediate(REG[0], ports[0].to_bytes(2, "big"))
+    last = immediate(REG[1], ports[-1].to_bytes(2, "big"))
+    return first + last + _expression("masq", _u32(1, flags), _u32(2, REG[0]), _u32(3, REG[1]))
 
 
 def drop() -> bytes:

@@ -34,6 +34,7 @@ RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 
 IFF_UP = 1
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_IFALIAS, IFLA_NET_NS_FD = 1, 3, 4, 18, 20, 28
+IFLA_GROUP = 27
 IFLA_NUM_TX_QUEUES, IFLA_NUM_RX_QUEUES = 31, 32
 IFLA_INFO_KIND, IFLA_INFO_DATA = 1, 2
 VETH_INFO_PEER = 1
@@ -115,6 +116,12 @@ def set_link_alias(index: int, name: str, alias: str) -> Request:
     """Builds a request that sets a link's alias, a description of up to 255 bytes that ``ip link`` shows."""
     body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + text(IFLA_IFALIAS, alias)
     return Request(f"set the alias of {name}", RTM_NEWLINK, 0, body)
+
+
+def set_link_group(index: int, name: str, group: int) -> Request:
+    """Builds a request that puts a link into a numbered group, which nftables can match."""
+    body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + attribute(IFLA_GROUP, _U32.pack(group))
+    return Request(f"set the group of {name}", RTM_NEWLINK, 0, body)
 
 
 def set_link_mtu(index: int, name: str, mtu: int) -> Request:

@@ -359,9 +359,8 @@ class NetworkController:
         for interface, attachment in zip(plan, task.networks, strict=True):
             router = self.routers[attachment.network_id]
             spare = fresh.spare if router is fresh.router else 0
-            router.attach(
-                task.task_id, interface.addresses, TaskLinkEnd(interface.name, interface.index, fresh.fd), spare
-            )
+            end = TaskLinkEnd(interface.name, interface.index, fresh.fd, task.confined)
+            router.attach(task.task_id, interface.addresses, end, spare)
         if fresh.router is None or len(plan) > 1:
             self.enable_ipv6(plan, fresh.fd)
         fresh.link.execute(configure_requests(plan, prelinked=fresh.router is not None))

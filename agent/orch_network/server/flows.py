@@ -50,7 +50,7 @@ class FlowFlusher:
         for router in self._routers.values():
             for state, flushed in router.flush_stale_flows(spare_unanswered=time.monotonic() < self._grace_deadline):
                 self._counters.flows_flushed += flushed.count
-                self._node.flush_flows(state.family, flushed.directions, state.uplink_address)
+                self._node.flush_flows(state.family, flushed.directions, router.uplink)
                 spared += flushed.spared
         if spared:
             self._timer = self._loop.after(_RETRY_S, self._flush)

@@ -39,7 +39,7 @@ def reattach(controller: NetworkController, task: Task) -> None:
         controller.tasks[task.task_id] = task
         for interface, attachment in zip(plan, task.networks, strict=True):
             if attachment not in kept:
-                end = TaskLinkEnd(interface.name, interface.index, fd)
+                end = TaskLinkEnd(interface.name, interface.index, fd, task.confined)
                 controller.routers[attachment.network_id].attach(task.task_id, interface.addresses, end)
         controller.enable_ipv6(plan, fd)
         namespace.link.execute(configure_requests(plan))

@@ -230,7 +230,7 @@ def _repair_task(controller: NetworkController, task: Task) -> Repairs:
         for interface, attachment in zip(plan, task.networks, strict=True):
             router = controller.routers[attachment.network_id]
             if interface.position in broken or not router.has_link(task.task_id):
-                _relink(router, task.task_id, interface, fd)
+                _relink(router, task, interface, fd)
                 repairs.append(("task-link", f"link {interface.name} of task {task.task_id} was missing"))
         missing = missing_configuration(entered.link, plan)
         if missing:
@@ -247,9 +247,9 @@ def _repair_task(controller: NetworkController, task: Task) -> Repairs:
     return repairs
 
 
-def _relink(router: Router, task_id: str, plan: InterfacePlan, fd: int) -> None:
-    router.delete_link(task_id)
-    router.attach(task_id, plan.addresses, TaskLinkEnd(plan.name, plan.index, fd))
+def _relink(router: Router, task: Task, plan: InterfacePlan, fd: int) -> None:
+    router.delete_link(task.task_id)
+    router.attach(task.task_id, plan.addresses, TaskLinkEnd(plan.name, plan.index, fd, task.confined))
 
 
 def _namespace_of(controller: NetworkController, task: Task, repairs: Repairs) -> int:
