@@ -12,7 +12,7 @@ from orch_model.access.risks import is_safe_for_team
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.config import HOST_NETWORK_CAPABILITIES
+from orch_runtime.config import CAPABILITIES_WITHOUT_NET_RAW
 from simulation.cluster import MIB, SimulatedCluster, service, stack
 from simulation.volume_rig import database, deploy, places, simulated
 
@@ -99,7 +99,7 @@ async def test_a_refusal_names_the_node_that_is_down(cluster: SimulatedCluster) 
 def test_default_capabilities_need_no_force() -> None:
     """A service that drops all and adds some of them back has less than any other."""
     safe = {name for name in NUMBERS if is_safe_for_team(name.replace("CAP_", "cap:"))}
-    assert safe == set(HOST_NETWORK_CAPABILITIES)
+    assert safe == set(CAPABILITIES_WITHOUT_NET_RAW)
 
 
 @simulated

@@ -221,14 +221,16 @@ def changed_owners(events: list[Any]) -> set[str]:
     return {item.team for item in changed if name_of(item) != "ingress"}
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *(pytest.param(seed, marks=pytest.mark.promise) for seed in range(13)),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(13, 100)),
-    ],
-)
+@pytest.mark.promise
+@pytest.mark.parametrize("seed", range(13))
 def test_teams_stay_within_their_allowances_and_objects(seed: int) -> None:
     """It would prove nothing if every request were refused, so some must succeed."""
     with asyncio.Runner(loop_factory=MeteredLoop) as runner:
         assert runner.run(play(seed)).total() >= 5
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(13, 100))
+def test_more_sequences(seed: int) -> None:
+    """The property holds for more seeds than CI has time for."""
+    test_teams_stay_within_their_allowances_and_objects(seed)
