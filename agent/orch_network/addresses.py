@@ -121,12 +121,18 @@ def parse_subnet(text: str, description: str, family: Family = IPV4) -> Subnet:
     return subnet
 
 
+def mac_prefix(family: Family) -> bytes:
+    """Returns how the MACs of `mac_of` begin."""
+    return b"\x02\x42" if family is IPV4 else b"\x06"
+
+
 def mac_of(address: bytes) -> bytes:
     """Derives a locally administered MAC from an address, so that it never has to be learned.
 
     IPv6 addresses are hashed to 40 bits, which is enough to distinguish the nodes of a cluster.
     """
-    return b"\x02\x42" + address if len(address) == 4 else b"\x06" + blake2b(address, digest_size=5).digest()
+    family = family_of(address)
+    return mac_prefix(family) + (address if family is IPV4 else blake2b(address, digest_size=5).digest())
 
 
 def short_digest(data: bytes, size_bytes: int) -> str:

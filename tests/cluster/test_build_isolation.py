@@ -98,6 +98,14 @@ def test_builds_have_their_own_network(
     build(trio.orch, tmp_path, loopback, "--network=host")
 
 
+@pytest.mark.promise
+def test_a_teams_build_is_confined_like_its_tasks(trio: Playground, limited: Orch, tmp_path: Path) -> None:
+    """It has no raw sockets."""
+    ping = "RUN busybox ping -c 1 127.0.0.1"
+    build(trio.orch, tmp_path, ping)
+    assert "permission denied" in build(limited, tmp_path, ping, ok=False)
+
+
 def test_confined_build_gets_its_secrets(limited: Orch, tmp_path: Path) -> None:
     """The runtime can mount a secret that the build wrote from inside its own mount namespace."""
     (tmp_path / "token").write_text("canary\n")

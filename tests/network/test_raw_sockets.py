@@ -1,8 +1,10 @@
-"""Tasks have CAP_NET_RAW by default. Crafted packets must stay within the same boundaries as ordinary ones."""
+"""The administrators' tasks have CAP_NET_RAW. Crafted packets must stay within the same boundaries as ordinary ones."""
 
 from __future__ import annotations
 
+import array
 import contextlib
+import fcntl
 import socket
 import struct
 from collections.abc import Iterator
@@ -13,7 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from network.client import NetworkClient
-from network.netlab import FRONT, call_echo, family_of, ping, task, udp_socket, until, vxlan_packet
+from network.netlab import FRONT, arrives, call_echo, family_of, ping, task, tool, udp_socket, until, vxlan_packet
 from orch_network import limits
 from orch_network.protocol import Network, Peer, Task, TaskAddress
 from process_state import in_network_namespace
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
 
 PAYLOAD = b"hand-made packet"
 ETH_P_ALL, ETH_P_ARP = 0x0003, 0x0806
+SOL_PACKET, PACKET_VNET_HDR, SIOCETHTOOL, ETHTOOL_STXCSUM = 263, 15, 0x8946, 0x17
 #: SYN and FIN together: connection tracking calls that invalid, so NAT skips it.
 INVALID_TCP = struct.pack(">HHIIBBHHH", 4000, 80, 1, 0, 5 << 4, 0x03, 1024, 0, 0)
 #: A neighbour advertisement: connection tracking ignores it.
@@ -113,3 +116,66 @@ def test_a_task_cannot_send_into_another_overlay(lab: Lab, net: NetworkClient) -
             for address in (lab.NODE_ADDRESS, lab.CLIENT_ADDRESS):
                 sender.sendto(packet, (address, port))
         assert (len(injected), len(forwarded)) == (0, 0)
+
+
+def checksum(data: bytes) -> int:
+    """Returns the Internet checksum (RFC 1071) of an even number of bytes."""
+    return -int.from_bytes(data, "big") % 0xFFFF
+
+
+def complete_checksums_on(namespace: str, link: bytes) -> None:
+    """Makes a virtual link write the checksums that senders leave to it, as a network card does."""
+    turn_off = array.array("I", [ETHTOOL_STXCSUM, 0])
+    with udp_socket(namespace) as control:
+        fcntl.ioctl(control, SIOCETHTOOL, struct.pack("16sP16x", link, turn_off.buffer_info()[0]))
+
+
+def send_with_late_port(namespace: str, source: str, destination: str, port: int, data: bytes) -> None:
+    """Sends a datagram whose destination port becomes `port` when the network card writes a checksum over it."""
+    rest = struct.pack(">HH", 8 + len(data), 0) + data
+    disguise = checksum(struct.pack(">HH", 4000, port) + rest)
+    datagram = struct.pack(">HH", 4000, disguise) + rest
+    start = struct.pack(">BxH4xBB", 0x45, 20 + len(datagram), 64, socket.IPPROTO_UDP)
+    addresses = socket.inet_aton(source) + socket.inet_aton(destination)
+    with in_network_namespace(namespace, socket.socket, socket.AF_PACKET, socket.SOCK_RAW) as raw:
+        raw.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
+        raw.bind(("eth0", 0))
+        ethernet = limits.GATEWAY_MAC + raw.getsockname()[4] + b"\x08\0"
+        headers = ethernet + start + checksum(start + addresses).to_bytes(2, "big") + addresses
+        needs_checksum = struct.pack("=B5xHH", 1, len(headers), 2)  # struct virtio_net_hdr
+        raw.send(needs_checksum + headers + datagram)
+
+
+@pytest.mark.promise
+def test_checksum_offload_opens_no_overlay(lab: Lab, net: NetworkClient) -> None:
+    """A task can change a datagram's port after every rule has seen it, but not that of a VXLAN packet."""
+    net.network_set(FRONT)
+    attacker = net.attach(task("a", "10.0.1.5"))
+    until(lambda: is_reachable(attacker, lab.CLIENT_ADDRESS))
+    complete_checksums_on(lab.node_path, b"out0")
+    with udp_socket(lab.client_path, 5) as other_node:
+        other_node.bind(("", limits.VXLAN_PORT))
+        for data in (vxlan_packet(4711, lab.CLIENT_ADDRESS, "10.0.9.5", 7, PAYLOAD), PAYLOAD):
+            send_with_late_port(attacker, "10.0.1.5", lab.CLIENT_ADDRESS, limits.VXLAN_PORT, data)
+        assert other_node.recv(2048) == PAYLOAD
+
+
+@pytest.mark.promise
+def test_no_ipv6_extension_header_leaves_its_network(lab: Lab, net: NetworkClient) -> None:
+    """Connection tracking would find ports behind it that the rules do not see. Large datagrams still leave."""
+    outside = "2001:db8::2"
+    for path, address in ((lab.node_path, "2001:db8::1"), (lab.client_path, outside)):
+        tool(path, "ip", "address", "add", f"{address}/64", "dev", "out0", "nodad")
+    net.network_set(replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1"))
+    sender = net.attach(Task("a", (TaskAddress(FRONT.id, "10.0.1.5", "fd00:1::5"),), FRONT.id))
+    until(lambda: arrives(sender, (outside, 7), lab.client_path))
+    extension = bytes((socket.IPPROTO_UDP, 0, 1, 4, 0, 0, 0, 0))
+    datagram = struct.pack(">4H", limits.VXLAN_PORT, 7, 8 + len(PAYLOAD), 0)
+    with capture(lab.node_path) as leaked:
+        for kind in (socket.IPPROTO_AH, socket.IPPROTO_DSTOPTS, socket.IPPROTO_ROUTING):
+            send_raw(sender, kind, extension + datagram, outside)
+    assert leaked == []
+    with udp_socket(sender, 5, socket.AF_INET6) as client, udp_socket(lab.client_path, 5, socket.AF_INET6) as server:
+        server.bind(("", 7))
+        client.sendto(bytes(4000), (outside, 7))
+        assert server.recv(5000) == bytes(4000)

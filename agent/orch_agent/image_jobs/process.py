@@ -296,6 +296,7 @@ def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded
         signal.signal(signal.SIGTERM, _on_sigterm)
         limit_memory()
         if settings:
+            scope = _parse_scope(settings)
             environment = build_session.BuildEnvironment(
                 Path(settings["images"]).resolve(),
                 Path(settings["runtime_socket"]),
@@ -303,9 +304,12 @@ def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded
                 callback_socket=Path(settings["callback_socket"]),
                 allows_host_network=settings["allows_host_network"] == "yes",
                 network=RoutedBuildNetwork(
-                    settings["network_socket"], settings["host_gateway"], int(settings["overlay_port"])
+                    settings["network_socket"],
+                    settings["host_gateway"],
+                    int(settings["overlay_port"]),
+                    is_confined=bool(scope.team),
                 ),
-                scope=_parse_scope(settings),
+                scope=scope,
                 local_uid=settings.get("local_uid", ""),
                 quota_group=settings.get("quota_group", ""),
             )

@@ -37,9 +37,11 @@ class RoutedBuildNetwork:
         socket: the control socket of the network process.
         host_gateway: the address at which steps reach the node.
         overlay_port: the overlay's UDP port, which steps must not reach.
+        is_confined: whether the build is a team's.
     """
 
-    def __init__(self, socket: str, host_gateway: str, overlay_port: int) -> None:
+    def __init__(self, socket: str, host_gateway: str, overlay_port: int, *, is_confined: bool) -> None:
+        self.is_confined = is_confined
         self.host_gateway = host_gateway
         self._socket = socket
         self._overlay_port = overlay_port
@@ -55,10 +57,11 @@ class RoutedBuildNetwork:
         """
         with self._lock:
             if not self._path:
+                task = Task(self._id, (TaskAddress(self._id, _ADDRESS),), self._id, confined=self.is_confined)
                 try:
                     with self._connect() as client:
                         client.network_set(Network(self._id, "build", _SUBNET, _GATEWAY, vxlan_port=self._overlay_port))
-                        self._path = client.attach(Task(self._id, (TaskAddress(self._id, _ADDRESS),), self._id))
+                        self._path = client.attach(task)
                 except NetworkError as error:
                     raise BuildError(f"cannot create the build's network: {error}; run orch doctor") from error
             return self._path

@@ -35,6 +35,8 @@ class BuildNetwork(Protocol):
 
     #: The address at which steps reach the node.
     host_gateway: str
+    #: Whether the build is a team's. Like its tasks, the steps get neither raw sockets nor the source ports of others.
+    is_confined: bool
 
     def namespace(self) -> str:
         """Returns the path of the network namespace."""

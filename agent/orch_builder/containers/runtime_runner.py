@@ -27,9 +27,9 @@ from orch_runtime import pipe_server
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import (
+    CAPABILITIES_WITHOUT_NET_RAW,
     DEFAULT_CAPABILITIES,
     DEFAULT_MOUNTS,
-    HOST_NETWORK_CAPABILITIES,
     compile_config,
     default_config,
 )
@@ -185,7 +185,9 @@ def _check_space(limit: LayerLimit) -> None:
 def _capabilities(command: StepCommand) -> tuple[str, ...]:
     if command.is_insecure:
         return tuple(NUMBERS)
-    return HOST_NETWORK_CAPABILITIES if command.host_network else DEFAULT_CAPABILITIES
+    if command.host_network or (command.network and command.network.is_confined):
+        return CAPABILITIES_WITHOUT_NET_RAW
+    return DEFAULT_CAPABILITIES
 
 
 def _plan(command: StepCommand, container_id: str) -> Plan:

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from orch_kernel.user_namespace import in_user_namespace
 from orch_network import limits
-from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, parse_address, short_digest
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_prefix, parse_address, short_digest
 from orch_network.kernel import nftexpr as x
 from orch_network.kernel.nftables import (
     HOOK_FORWARD,
@@ -61,6 +61,9 @@ MESH_REPLY_MARK = 2
 
 #: The priority of VXLAN that does not come from a node. Unlike a mark, it stays on a packet that enters a router.
 _FROM_STRANGER = b"orch"
+
+#: Hop-by-hop options, routing, fragment, authentication and destination options (RFC 8200, section 4).
+_IPV6_EXTENSION_HEADERS = (0, 43, 44, 51, 60)
 
 _RESOLVER, _DNS_PORT = parse_address(limits.DNS_ADDRESS, "resolver"), (53).to_bytes(2, "big")
 _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESSES]
@@ -310,6 +313,21 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     )
 
 
+def _drop_crafted_packets(family: Family, to_uplink: Sequence[bytes]) -> list[NftRule]:
+    """Returns the rules against packets with which raw sockets would get around the other rules."""
+    matches = [
+        # These skip NAT and all rules about new connections.
+        x.has_no_connection(R0),
+        # A sender can have the network card write a checksum over any two bytes, such as the port, after the last rule.
+        # It cannot disguise both the port and the content.
+        x.layer4_protocol(R0) + x.equals(R0, bytes((x.PROTOCOL_UDP,))) + x.is_vxlan_for(R0, mac_prefix(family)),
+    ]
+    if family is IPV6:
+        # Rules and connection tracking may disagree on the ports behind these. Fragments are reassembled by now.
+        matches += [x.has_next_header(R0, number) for number in _IPV6_EXTENSION_HEADERS]
+    return [_rule(*to_uplink, match, x.drop()) for match in matches]
+
+
 def router_ruleset(
     subnets: Sequence[Subnet],
     gateway: bytes,
@@ -382,8 +400,6 @@ def router_ruleset(
     is_udp = (x.layer4_protocol(R0), x.equals(R0, bytes((x.PROTOCOL_UDP,))))
     to_overlay_port = (x.destination_port(R0), x.equals(R0, vxlan_port.to_bytes(2, "big")))
     egress.append(_rule(*is_udp, *to_uplink, *to_overlay_port, x.drop()))
-    # Raw sockets can send packets that belong to no connection. These skip NAT and all rules about new connections.
-    drop_untracked = _rule(*to_uplink, x.has_no_connection(R0), x.drop())
     return Ruleset(
         chains=(
             (
@@ -435,7 +451,7 @@ def router_ruleset(
             # A datagram for a port without tasks ends here. Otherwise its untranslated conntrack entry would be
             # stored, and would keep the sender from the next task.
             (_filter("input", HOOK_INPUT), (_rule(*is_udp, x.reject_closed_port(family)),)),
-            (_filter("forward", HOOK_FORWARD), (drop_untracked, *egress)),
+            (_filter("forward", HOOK_FORWARD), (*_drop_crafted_packets(family, to_uplink), *egress)),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (

@@ -73,6 +73,17 @@ def vxlan_vni(register: int) -> bytes:
     return _payload(register, _PAYLOAD_TRANSPORT, 12, 4)
 
 
+def is_vxlan_for(register: int, mac_prefix: bytes) -> bytes:
+    """Matches a datagram, on any port, that has VXLAN's flags and a frame for a MAC with this prefix."""
+    has_flags = _payload(register, _PAYLOAD_TRANSPORT, 8, 4) + equals(register, b"\x08\0\0\0")
+    return has_flags + _payload(register, _PAYLOAD_TRANSPORT, 16, len(mac_prefix)) + equals(register, mac_prefix)
+
+
+def has_next_header(register: int, number: int) -> bytes:
+    """Matches ``ip6 nexthdr``."""
+    return _payload(register, _PAYLOAD_NETWORK, 6, 1) + equals(register, bytes((number,)))
+
+
 def set_destination_port(protocol: int, register: int) -> bytes:
     """Sets the TCP or UDP destination port from a register and updates the checksum."""
     return _set_port(protocol, 2, register)

@@ -26,7 +26,8 @@ DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_AUDIT_WRITE",
 )
 #: On the host's network, raw sockets could read and forge all of the node's traffic, including that on loopback.
-HOST_NETWORK_CAPABILITIES: tuple[str, ...] = tuple(name for name in DEFAULT_CAPABILITIES if name != "CAP_NET_RAW")
+#: A team could use them to get around the rules for its ports (decision 95).
+CAPABILITIES_WITHOUT_NET_RAW: tuple[str, ...] = tuple(name for name in DEFAULT_CAPABILITIES if name != "CAP_NET_RAW")
 
 DEFAULT_MASKED_PATHS: tuple[str, ...] = (
     "/proc/asound",

@@ -60,6 +60,7 @@ def _team(summary: TeamSummary) -> Iterator[str]:
         "memory": f"{team.memory_bytes / defaults.MIB:.10g} MiB" if team.HasField("memory_bytes") else "",
         "names that stay with the administrators": ", ".join(team.reserved_names),
         "images that stay with the administrators": ", ".join(team.reserved_images),
+        "new tasks": "have no raw sockets (NET_RAW), which some versions of ping need",
     }
     yield from (f"  {label}: {text}" for label, text in details.items() if text)
 

@@ -84,6 +84,15 @@ def test_raw_sockets_on_the_hosts_network_must_be_asked_for() -> None:
     assert has_raw_sockets(namespaces=host, privileges={"privileged": True})
 
 
+@pytest.mark.parametrize("added", [[], ["NET_RAW"]])
+def test_a_teams_task_has_raw_sockets_only_if_it_asks(added: list[str]) -> None:
+    """Asking takes an allowance."""
+    owned = task(cap_add=added)
+    owned.team = "shop"
+    bounding = container_config(owned, IMAGE, ["x"], [], NODE)["process"]["capabilities"]["bounding"]
+    assert ("CAP_NET_RAW" in bounding) == bool(added)
+
+
 def test_limits_become_quota_shares_and_memory() -> None:
     """Half a CPU is 50 ms per 100 ms, a reserved CPU is 1024 shares, and memory is passed unchanged."""
     desired = resources(

@@ -25,7 +25,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_SYSCTLS, HOST_NETWORK_CAPABILITIES, default_config
+from orch_runtime.config import CAPABILITIES_WITHOUT_NET_RAW, DEFAULT_CAPABILITIES, DEFAULT_SYSCTLS, default_config
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import UNCONFINED, Host, read_profile, resolve_profile
 from orch_runtime.errors import InvalidConfig
@@ -63,7 +63,7 @@ def container_config(
         cwd=posixpath.normpath(posixpath.join("/", spec.working_dir or image.working_dir or "")),
         hostname=task_hostname(task, node),
         readonly_rootfs=spec.read_only_root,
-        capabilities=capabilities(added, spec.cap_drop, host_network=host_network),
+        capabilities=capabilities(added, spec.cap_drop, raw_sockets=not host_network and not task.team),
         sysctls=_sysctls(spec, shares_network=host_network or bool(task.partner_task_id)),
         pids_limit=pids_limit(limits),
         host_network=host_network,
@@ -88,13 +88,13 @@ def pids_limit(limits: types.Limits) -> int:
     return (limits.pids or -1) if limits.HasField("pids") else defaults.PIDS_LIMIT
 
 
-def capabilities(added: Sequence[str], dropped: Sequence[str], *, host_network: bool = False) -> list[str]:
+def capabilities(added: Sequence[str], dropped: Sequence[str], *, raw_sockets: bool = True) -> list[str]:
     """Returns the default capabilities with additions and removals. Accepts ``ALL``; the ``CAP_`` prefix is optional.
 
     As in Docker, dropping ALL keeps only the added capabilities, and adding ALL keeps all but the dropped ones. A
-    capability that is both added and dropped is kept.
+    capability that is both added and dropped is kept. `raw_sockets` says whether the defaults include NET_RAW.
     """
-    default = HOST_NETWORK_CAPABILITIES if host_network else DEFAULT_CAPABILITIES
+    default = DEFAULT_CAPABILITIES if raw_sockets else CAPABILITIES_WITHOUT_NET_RAW
     return list(_chosen_capabilities(default, tuple(added), tuple(dropped)))
 
 
