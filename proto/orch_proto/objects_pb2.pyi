@@ -185,6 +185,42 @@ RELEASE_OUTCOME_CANARY: ReleaseOutcome.ValueType  # 450
 """Canaries wait to be promoted."""
 Global___ReleaseOutcome: _TypeAlias = ReleaseOutcome  # noqa: Y015
 
+class _Cause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CAUSE_NONE: _Cause.ValueType  # 0
+    """It has worked, or only needs time."""
+    CAUSE_RESTARTING: _Cause.ValueType  # 1
+    """A task has crashed, and its replacement may still work."""
+    CAUSE_UNPLACED: _Cause.ValueType  # 2
+    CAUSE_NODE_DOWN: _Cause.ValueType  # 3
+    CAUSE_CRASH_LOOP: _Cause.ValueType  # 4
+    """The others are failures. A task has crashed again, or its restart is too far off."""
+    CAUSE_NOT_RESTARTED: _Cause.ValueType  # 5
+    """A task has failed, and the restart policy allows no other."""
+    CAUSE_OVERDUE: _Cause.ValueType  # 6
+    """A task has missed the progress deadline."""
+
+class Cause(_Cause, metaclass=_CauseEnumTypeWrapper):
+    """Why a change to a service has failed, or what holds it up."""
+
+CAUSE_NONE: Cause.ValueType  # 0
+"""It has worked, or only needs time."""
+CAUSE_RESTARTING: Cause.ValueType  # 1
+"""A task has crashed, and its replacement may still work."""
+CAUSE_UNPLACED: Cause.ValueType  # 2
+CAUSE_NODE_DOWN: Cause.ValueType  # 3
+CAUSE_CRASH_LOOP: Cause.ValueType  # 4
+"""The others are failures. A task has crashed again, or its restart is too far off."""
+CAUSE_NOT_RESTARTED: Cause.ValueType  # 5
+"""A task has failed, and the restart policy allows no other."""
+CAUSE_OVERDUE: Cause.ValueType  # 6
+"""A task has missed the progress deadline."""
+Global___Cause: _TypeAlias = Cause  # noqa: Y015
+
 class _CertificateSource:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1184,6 +1220,7 @@ class Service(_message.Message):
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
+    TRIAL_FIELD_NUMBER: _builtins.int
     HAS_RUN_FIELD_NUMBER: _builtins.int
     PREVIOUS_NEVER_RAN_FIELD_NUMBER: _builtins.int
     SCALED_FIELD_NUMBER: _builtins.int
@@ -1248,6 +1285,8 @@ class Service(_message.Message):
     @_builtins.property
     def job_status(self) -> Global___JobStatus: ...
     @_builtins.property
+    def trial(self) -> Global___Trial: ...
+    @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
         """The certificates for the hosts of its routes, sorted by host. A new host is missing until the issuer has seen it."""
 
@@ -1273,6 +1312,7 @@ class Service(_message.Message):
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
         outcome: Global___ReleaseOutcome.ValueType = ...,
+        trial: Global___Trial | None = ...,
         has_run: _builtins.bool = ...,
         previous_never_ran: _builtins.bool = ...,
         scaled: _builtins.bool = ...,
@@ -1284,9 +1324,9 @@ class Service(_message.Message):
         fault: _builtins.str = ...,
         team: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "trial", b"trial", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1633,6 +1673,39 @@ class EarlierRuns(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EarlierRuns: _TypeAlias = EarlierRuns  # noqa: Y015
+
+@_typing.final
+class Trial(_message.Message):
+    """How the leader judges the latest change to a service. The result is `Service.outcome`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    EXCUSED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    since_unix_ms: _builtins.int
+    """When the change was made. 0 for a new service."""
+    excused_until_unix_ms: _builtins.int
+    """Crashes until then happened while other services of the stack were starting."""
+    cause: Global___Cause.ValueType
+    task_id: _builtins.str
+    """The task that first showed the cause. It may have left the history."""
+    def __init__(
+        self,
+        *,
+        since_unix_ms: _builtins.int = ...,
+        excused_until_unix_ms: _builtins.int = ...,
+        cause: Global___Cause.ValueType = ...,
+        task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Trial: _TypeAlias = Trial  # noqa: Y015
 
 @_typing.final
 class StackVersion(_message.Message):

@@ -19,9 +19,9 @@ from orch_manager.control_loops.cleanup.reaper import TaskReaper
 from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
-from orch_manager.control_loops.orchestrator.stack_outcomes import StackOutcomeRecorder
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
+from orch_manager.releases.stack_outcomes import StackOutcomeRecorder
 from orch_manager.state import task_states
 from orch_manager.state.faults import Faults, faulted_objects
 from orch_manager.state.volume_copies import record_starts

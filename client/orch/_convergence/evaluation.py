@@ -20,6 +20,7 @@ from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
+from orch_model.services.verdict import MAY_COMPLETE
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
@@ -30,7 +31,6 @@ from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops
     DependencyCondition,
     Endpoint,
     HealthState,
-    RestartCondition,
     TaskState,
     UpdateState,
 )
@@ -137,7 +137,6 @@ _BY_UPDATE: Final = {
 }
 
 
-MAY_COMPLETE: Final = (RestartCondition.RESTART_CONDITION_NONE, RestartCondition.RESTART_CONDITION_ON_FAILURE)
 STALLED: Final = {
     ServiceConvergence.FAILED,
     ServiceConvergence.BLOCKED,
@@ -146,13 +145,6 @@ STALLED: Final = {
     ServiceConvergence.UNPLACED,
     ServiceConvergence.UNREACHABLE,
 }
-
-
-def may_be_one_shot(service: Service) -> bool:
-    """Returns whether a regular service looks like a job: it can exit without a restart and publishes no ports."""
-    return (
-        not is_job(service) and service.spec.task.restart.condition in MAY_COMPLETE and not service.spec.endpoint.ports
-    )
 
 
 def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:

@@ -13,16 +13,15 @@ from orch._convergence.evaluation import (
     short_name,
     waiting_to_stop,
 )
-from orch._convergence.monitor import TaskMonitor
+from orch._convergence.verdicts import VerdictReader
 from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
 from orch_model.services.moves import ARRIVING, QUEUED, describe, is_moving
-from orch_model.services.slots import is_current
-from orch_model.services.task_counts import is_on_node
+from orch_model.services.task_counts import is_on_node, is_up_to_date
 from orch_proto import defaults
 from orch_proto.control_pb2 import PlannedMove
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Task
 from orch_proto.types_pb2 import (
     TASK_STATE_REMOVE,
     TASK_STATE_RUNNING,
@@ -45,13 +44,13 @@ class Goal:
         self.since_unix_ms = since_unix_ms
         self._names = frozenset(names)
         self._removed = frozenset(removed)
-        self._monitor = TaskMonitor(since_unix_ms)
+        self._verdicts = VerdictReader(since_unix_ms)
 
-    def evaluate(self, state: StackState, now_s: float, now_unix_s: float) -> list[ServiceProgress]:
+    def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service, ordered by name. A removed service is listed until it is gone."""
         named = [self._without_old_rollback(each) for each in state.services.values() if _name(each) in self._names]
         tasks = {service.id: state.tasks_of(service.id) for service in named}
-        found = self._monitor.evaluate(named, tasks, state.down, now_s=now_s, now_unix_s=now_unix_s)
+        found = self._verdicts.evaluate(named, tasks, state.down, now_ms=now_ms)
         found += [
             ServiceProgress(name, 0, 0, 0, ServiceConvergence.FAILED, "it has been removed")
             for name in self._names.difference(each.name for each in found)
@@ -102,12 +101,12 @@ class DrainGoal(Goal):
         self._node_ids = frozenset(node_ids)
         self._services = frozenset(services)
 
-    def evaluate(self, state: StackState, now_s: float, now_unix_s: float) -> list[ServiceProgress]:
+    def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service that has to move, ordered by name."""
         stored = [service for service in state.services.values() if service.id in self._services]
         views = [self._view(service, state.tasks_of(service.id)) for service in stored]
         services, tasks = [service for service, _ in views], {service.id: own for service, own in views}
-        progress = self._monitor.evaluate(services, tasks, state.down, now_s=now_s, now_unix_s=now_unix_s)
+        progress = self._verdicts.evaluate(services, tasks, state.down, now_ms=now_ms)
         found = {each.name: replace(each, unfinished=False) for each in progress}
         for service in services:
             name = _name(service)
@@ -132,6 +131,7 @@ class DrainGoal(Goal):
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         """Returns a service without what a drain does not wait for: updates, dependencies and the end of a job."""
         service = Service(id=stored.id, spec=stored.spec, spec_version=stored.spec_version, fault=stored.fault)
+        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # whatever has become of its last change
         service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.spec.ClearField("depends_on")
         service.spec.ClearField("schedule")
@@ -143,9 +143,7 @@ class DrainGoal(Goal):
         if not _refills_slots(stored):
             tasks = [task for task in tasks if task.status.state <= TASK_STATE_RUNNING or _is_live(task)]
             service.spec.mode.replicated.replicas = len({slot_of(task) for task in tasks if _is_live(task)})
-        return service, [
-            _as_current(task, service) if _is_live(task) and not is_current(task, service) else task for task in tasks
-        ]
+        return service, [_as_current(task, service) if _is_live(task) else task for task in tasks]
 
 
 class RebalanceGoal(Goal):
@@ -155,9 +153,9 @@ class RebalanceGoal(Goal):
         super().__init__({move.service_name for move in moves}, since_unix_ms)
         self._task_ids = {move.task_id for move in moves}
 
-    def evaluate(self, state: StackState, now_s: float, now_unix_s: float) -> list[ServiceProgress]:
+    def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service that has moves, ordered by name."""
-        found = {each.name: each for each in super().evaluate(state, now_s, now_unix_s)}
+        found = {each.name: each for each in super().evaluate(state, now_ms)}
         for service in (each for each in state.services.values() if _name(each) in found and not each.fault):
             name, tasks = _name(service), sorted(state.tasks_of(service.id), key=_created)
             planned = [task for task in tasks if task.id in self._task_ids and _is_live(task)]
@@ -209,7 +207,10 @@ def _is_live(task: Task) -> bool:
 
 
 def _as_current(task: Task, service: Service) -> Task:
+    if is_up_to_date(task, service):
+        return task
     task = copy.deepcopy(task)
+    task.spec.placement.CopyFrom(service.spec.task.placement)
     task.spec_version = service.spec_version
     return task
 

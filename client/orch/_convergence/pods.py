@@ -21,7 +21,7 @@ def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Ser
     return [each for each in services if owners.get(each.spec.annotations.name) in pods]
 
 
-def awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:
+def _awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:
     """Returns the partners and sharers of each member of a pod that still lacks tasks, by name."""
     specs = {each.spec.annotations.name: each.spec for each in services}
     members: dict[str, list[str]] = {}
@@ -46,7 +46,7 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
 def _held_up(
     services: Sequence[Service], found: Mapping[str, ServiceProgress]
 ) -> Iterator[tuple[str, ServiceProgress]]:
-    for name, members in awaited_members(services, found).items():
+    for name, members in _awaited_members(services, found).items():
         for other in (found[member] for member in members if not found[name].stopping):
             is_behind_canary = other.verdict is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None
             if is_behind_canary or other.verdict in _HOLDS_UP:

@@ -22,7 +22,7 @@ from orch_proto.control_pb2 import Filter
 from orch_rpc.errors import OrchError
 
 WAIT_TIMEOUT_S: Final = defaults.DEPLOY_TIMEOUT_MS / 1000
-TICK_S: Final = 0.1  # monitor periods end without an event from the manager
+TICK_S: Final = 0.1  # the monitor period of a drain ends without an event from the manager
 SETTLE_S: Final = 3.0  # gives a node time to return, or a stopping task time to free its resources
 _REPORTED_SERVICES: Final = 10
 _SUCCESSFUL: Final = {ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION}
@@ -172,7 +172,7 @@ async def follow_progress(
 
     def evaluate(seen: StackState) -> list[ServiceProgress]:
         stops.observe(seen)
-        return goal.evaluate(seen, time.monotonic(), time.time())
+        return goal.evaluate(seen, round(time.time() * 1000))
 
     try:
         async with aclosing(follow(connection, state, filters, last_progress_s + timeout_s, tick_s=TICK_S)) as changes:

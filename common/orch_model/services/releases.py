@@ -8,14 +8,23 @@ from typing import Final
 from orch_model.services.modes import desired_tasks
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Stack, StackVersion
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UpdateState
+from orch_proto.types_pb2 import UpdateConfig, UpdateState
 
+ROLLING: Final = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
+PAUSED: Final = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
+UNFINISHED: Final = (*ROLLING, *PAUSED)
 ROLLBACK_STATES: Final = (
     UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
 )
 _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
+
+
+def effective_config(service: Service) -> UpdateConfig:
+    """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
+    state = service.update_status.state
+    return service.spec.rollback if state in ROLLBACK_STATES and state in UNFINISHED else service.spec.update
 
 
 def spec_has_run(service: Service) -> bool:

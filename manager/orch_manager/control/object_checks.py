@@ -32,7 +32,7 @@ def check_version(item: StoreObject, version_index: int, what: str) -> None:
 
 
 def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
-    """Returns whether two versions of a service differ at most in their certificates, idleness and autoscaling.
+    """Returns whether two copies of a service differ at most in verdict, certificates, idleness and autoscaling.
 
     Those can change more often than an update can resolve its image, so they must not make it out of date.
     """
@@ -40,7 +40,7 @@ def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
         return False
     old, new = copy_of(old), copy_of(new)
     for service in (old, new):
-        for name in ("meta", "certificates", "idle_since_unix_ms", "autoscale"):
+        for name in ("meta", "outcome", "trial", "has_run", "certificates", "idle_since_unix_ms", "autoscale"):
             service.ClearField(name)
         if service.spec.HasField("autoscale") and service.spec.mode.replicated.replicas:
             service.spec.mode.replicated.replicas = 1

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
-from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import effective_version
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import has_lost_its_copy
@@ -18,6 +17,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_current_run, is_standalone, slot_of
+from orch_model.services.releases import PAUSED
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_support import loggers
 

@@ -65,6 +65,11 @@ _UPDATES: Final = {
     types.UPDATE_STATE_ROLLBACK_PAUSED: (FAILURE, "rollback paused"),
     types.UPDATE_STATE_ROLLBACK_COMPLETED: (SUCCESS, "rollback completed"),
 }
+_FAILURES: Final = {
+    objects.CAUSE_CRASH_LOOP: "its tasks keep crashing",
+    objects.CAUSE_NOT_RESTARTED: "a task failed, and its restart policy allows no more attempts",
+    objects.CAUSE_OVERDUE: "a task did not start in time",
+}
 _OUTCOMES: Final = {
     objects.RELEASE_OUTCOME_SUCCEEDED: (SUCCESS, "succeeded"),
     objects.RELEASE_OUTCOME_FAILED: (FAILURE, "failed"),
@@ -239,7 +244,7 @@ def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
 def _failure_of(service: Service) -> str:
     if service.update_status.state not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
         return service.update_status.message.split(": ", 1)[-1]  # it starts by repeating the state
-    return "its tasks failed or did not start in time" if service.outcome == objects.RELEASE_OUTCOME_FAILED else ""
+    return _FAILURES.get(service.trial.cause, "")
 
 
 def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:

@@ -56,7 +56,9 @@ def _event_of(change: Event) -> ObjectEvent | None:
 
 
 def _only_outcome_differs(old: Service, new: Service) -> bool:
-    is_judged = (old.outcome, old.has_run, old.certificates) != (new.outcome, new.has_run, new.certificates)
+    is_judged = any(
+        getattr(old, name) != getattr(new, name) for name in ("outcome", "trial", "has_run", "certificates")
+    )
     return is_judged and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
 
 

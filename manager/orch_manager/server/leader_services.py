@@ -17,12 +17,12 @@ from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.control_loops.orchestrator.autoscaler import Autoscaler
 from orch_manager.control_loops.orchestrator.idleness import IdleScaler
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
-from orch_manager.control_loops.orchestrator.stack_outcomes import StackOutcomeRecorder
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
+from orch_manager.releases.stack_outcomes import StackOutcomeRecorder
 from orch_manager.store.store import Store
 from orch_rpc.errors import Internal
 from orch_support import loggers

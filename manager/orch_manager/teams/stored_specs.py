@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from orch_manager.admission.allowance import Allowance, Excess, describe_excesses, set_team_constraints
 from orch_manager.admission.quotas import requested_usage
-from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
@@ -18,6 +17,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_global, is_standalone
+from orch_model.services.releases import UNFINISHED
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
 from orch_rpc.errors import FailedPrecondition

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from orch._convergence.evaluation import ServiceConvergence
-from orch._convergence.monitor import TaskMonitor
+from orch._convergence.verdicts import VerdictReader
 from orch_manager.state import task_states
+from orch_model.services.verdict import Evidence, judge
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -24,9 +25,9 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Service
             task.status.unschedulable = state == task_states.PENDING
             task.desired_state = task_states.SHUTDOWN if task_states.is_terminal(task) else task_states.RUNNING
             tasks.append(task)
-    monitor = TaskMonitor()
-    monitor.evaluate([job], {}, now_s=0, now_unix_s=0)
-    return monitor.evaluate([job], {"job": tasks}, now_s=1, now_unix_s=1)[0].verdict
+    judged = judge(Evidence(job, tasks, lambda _: False, now_ms=1000))
+    job.outcome, job.trial.cause = judged.outcome, judged.cause
+    return VerdictReader().evaluate([job], {"job": tasks}, now_ms=1000)[0].verdict
 
 
 @pytest.mark.parametrize(

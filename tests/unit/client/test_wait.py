@@ -1,30 +1,40 @@
-"""When a deploy may call a stack converged, and when it reports a crash."""
+"""The leader's verdict on a change, and how a deploy reports it."""
 
 from __future__ import annotations
 
 import pytest
 
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
-from orch._convergence.monitor import TaskMonitor
+from orch._convergence.verdicts import VerdictReader
 from orch._convergence.wait import is_stuck
+from orch_manager.releases.judge import record_verdict
+from orch_manager.store.tables import State
+from orch_manager.store.transaction import PendingState, Transaction
+from orch_model.services.verdict import start_trial
+from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 from unit.cli.fake_control import exit_status
 
-EPOCH_S = 1_000_000
+EPOCH_MS = 1_000_000_000
+#: By exit status.
+OUTCOMES = {
+    0: {objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED},
+    1: {objects.RELEASE_OUTCOME_FAILED},
+}
 
 
 class Stack:
-    """Services of one replica, and a monitor that began to watch before they had tasks."""
+    """Services of one replica, their leader, and a client whose clock is `skew_s` ahead."""
 
-    def __init__(self, *names: str) -> None:
-        self.services = {name: Service(id=name) for name in names}
+    def __init__(self, *names: str, skew_s: int = 0) -> None:
+        self.services = {name: Service(id=name, stack_id="stack") for name in names}
         self.tasks: dict[str, list[Task]] = {name: [] for name in names}
         for name, service in self.services.items():
             service.spec.annotations.name = name
             service.spec.mode.replicated.replicas = 1
             self._add(name)
-        self.monitor = TaskMonitor()
+        self.reader, self._skew_ms = VerdictReader(), skew_s * 1000
         self.status(0)
 
     def _add(self, name: str) -> Task:
@@ -37,29 +47,46 @@ class Stack:
     def start(self, name: str) -> Task:
         task = self.tasks[name][-1]
         task.desired_state = task.status.state = types.TASK_STATE_RUNNING
-        task.running_since_unix_ms = EPOCH_S * 1000
         return task
 
     def end(self, name: str, *, code: int = 1, delay_s: int = 5) -> None:
         task = self.tasks[name][-1]
         task.desired_state, task.status.error = types.TASK_STATE_SHUTDOWN, f"exit {code}"
         task.status.state = types.TASK_STATE_FAILED if code else types.TASK_STATE_COMPLETE
-        self._add(name).not_before_unix_ms = task.spec.restart.delay_ms = delay_s * 1000
+        self._add(name).spec.restart.delay_ms = task.spec.restart.delay_ms = delay_s * 1000
 
     def status(self, now_s: float) -> int | None:
-        services = list(self.services.values())
-        self.progress = self.monitor.evaluate(services, self.tasks, now_s=now_s, now_unix_s=EPOCH_S + now_s)
-        return exit_status(self.progress)
+        """Returns the exit status, and checks it against the stored outcome. The latest changes happen at `now_s`."""
+        now_ms, services = EPOCH_MS + round(now_s * 1000), list(self.services.values())
+        for service in services:
+            self._judge(service, now_ms)
+        self.progress = self.reader.evaluate(services, self.tasks, now_ms=now_ms + self._skew_ms)
+        status = exit_status(self.progress)
+        assert status is None or {service.outcome for service in services} <= OUTCOMES[status]
+        return status
+
+    def _judge(self, service: Service, now_ms: int) -> None:
+        task = self.tasks[service.id][-1]
+        if not task.meta.created_at_unix_ms:
+            task.meta.created_at_unix_ms, task.not_before_unix_ms = now_ms, now_ms + task.spec.restart.delay_ms
+        if task.status.state == types.TASK_STATE_RUNNING and not task.running_since_unix_ms:
+            task.running_since_unix_ms = now_ms
+        state = State()
+        for each in self.services.values():
+            state.put(each)
+        transaction = Transaction(PendingState(state), now_ms)
+        record_verdict(transaction, service, self.tasks[service.id], 0)
+        service.CopyFrom(transaction.get(Service, service.id) or service)
 
 
 @pytest.mark.parametrize("skew_s", [-3600, 0, 3600])
 @pytest.mark.parametrize("monitor_s", [None, 30])
 def test_a_new_task_must_stay_up_for_the_monitor_period(skew_s: int, monitor_s: int | None) -> None:
-    """The period is the service's, 5 s by default, whatever the node's clock says."""
-    stack = Stack("web")
+    """The period is the service's, 5 s by default, whatever the client's clock says."""
+    stack = Stack("web", skew_s=skew_s)
     if monitor_s:
         stack.services["web"].spec.update.monitor_ms = monitor_s * 1000
-    stack.start("web").running_since_unix_ms += skew_s * 1000
+    stack.start("web")
     end_s = 1 + (monitor_s or 5)
     assert [stack.status(now_s) for now_s in (1, end_s - 0.1, end_s)] == [None, None, 0]
 
@@ -67,8 +94,7 @@ def test_a_new_task_must_stay_up_for_the_monitor_period(skew_s: int, monitor_s: 
 def test_old_tasks_are_not_monitored() -> None:
     """A deploy that changes nothing returns at once."""
     stack = Stack("web")
-    stack.start("web")
-    stack.monitor = TaskMonitor()
+    stack.start("web").running_since_unix_ms = EPOCH_MS
     assert stack.status(60) == 0
 
 
@@ -190,6 +216,7 @@ def test_an_earlier_crash_is_not_reported() -> None:
     stack = Stack("web")
     stack.end("web")
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
-    stack.monitor = TaskMonitor(EPOCH_S * 1000)
+    start_trial(stack.services["web"], EPOCH_MS)
+    stack.reader = VerdictReader(EPOCH_MS)
     assert [stack.status(0), stack.status(1)] == [0, 0]
     assert stack.progress[0].crashes == 0

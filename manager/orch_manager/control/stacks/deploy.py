@@ -27,8 +27,8 @@ from orch_manager.control.stacks.versions import with_new_spec, with_update_resu
 from orch_manager.control.stacks.volume_warnings import two_writers
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
-from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
+from orch_manager.releases.judge import retry_if_unwell
 from orch_manager.state import task_states
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
@@ -40,6 +40,7 @@ from orch_manager.store.transaction import PendingState
 from orch_model.limits import stack_size_problems
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
+from orch_model.services.releases import PAUSED
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
@@ -252,10 +253,12 @@ class DeploymentPlanner:
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec:
+            restarted = copy_of(current)
             if current.waits_for:
                 # Restart the wait, because this deploy may have changed the dependencies.
-                restarted = copy_of(current)
                 start_waiting(restarted, self._now_ms)
+            retry_if_unwell(self._reader, restarted, self._now_ms)
+            if restarted != current:
                 self._resumed.append(restarted)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         else:
@@ -265,6 +268,7 @@ class DeploymentPlanner:
         edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
         if edited.update_status.state in PAUSED:
             edited, _ = with_update_resumed(edited, self._now_ms)
+        retry_if_unwell(self._reader, edited, self._now_ms)
         self._result.updates.append(edited)
         fields = field_changes(current.spec, spec, self._network_names)
         in_place = edited.spec_version == current.spec_version or task_states.only_limits_differ(current.spec, spec)

@@ -25,6 +25,7 @@ from orch_model.network import features
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import current_run
 from orch_model.services.modes import Slot, is_job, slot_of
+from orch_model.services.releases import PAUSED, effective_config
 from orch_proto.control_pb2 import LeavingTask, PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task, VolumeCopy
 
@@ -55,7 +56,7 @@ class _Rollout:
         self._context = context
         self._nodes = nodes
         self._networks = networks
-        self._config = rolling_update.effective_config(context)
+        self._config = effective_config(context.service)
         self._plan = PlacementPlan(service_name=context.service.spec.annotations.name)
         self._plan.stops_at_canary = has_canary(context.service)
         self._slots = Slots(context)
@@ -91,7 +92,7 @@ class _Rollout:
                 self._make_way(slot)
             elif left and not current and slot not in self._pending and self._slots.accepts_new_task(slot):
                 outdated.append(slot)
-        if context.service.update_status.state in rolling_update.PAUSED:
+        if context.service.update_status.state in PAUSED:
             outdated = []
         self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
         self._plan.replaced = len(outdated)

@@ -6,7 +6,6 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import schedules
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
-from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLING, UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import drop_what_needs_routes, note_last_route
@@ -15,9 +14,10 @@ from orch_model.enums import enum_word
 from orch_model.ingress.syntax import route_name
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_standalone
-from orch_model.services.releases import can_roll_back, spec_has_run
+from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, can_roll_back, spec_has_run
+from orch_model.services.verdict import start_trial
 from orch_proto.control_pb2 import FieldChange
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED, Service
+from orch_proto.objects_pb2 import CAUSE_RESTARTING, RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus
 from orch_rpc.errors import FailedPrecondition
@@ -53,7 +53,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     elif new_tasks:
         edited.spec_version = edited.highest_spec_version = edited.highest_spec_version + 1
     if rolls or spec.mode != service.spec.mode:
-        edited.ClearField("outcome")
+        start_trial(edited, now_ms)
     if rolls:
         edited.update_status.CopyFrom(
             UpdateStatus(
@@ -112,7 +112,7 @@ def with_canary_promoted(service: Service, now_ms: int, what: str) -> Service:
     if not has_canary(service):
         raise FailedPrecondition(what, "it has no canary that awaits promotion")
     edited = copy_of(service)
-    edited.ClearField("outcome")
+    start_trial(edited, now_ms)
     edited.update_status.CopyFrom(
         UpdateStatus(state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="canary promoted")
     )
@@ -129,6 +129,7 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     if replicas != service.spec.mode.replicated.replicas:
         edited.spec.mode.replicated.replicas = replicas
         edited.scaled = True
+        start_trial(edited, now_ms)
         if edited.HasField("previous_spec"):
             edited.previous_spec.mode.CopyFrom(edited.spec.mode)
     return edited
@@ -146,6 +147,7 @@ def _set_rollback_target(edited: Service, service: Service) -> None:
         becomes_previous = has_run or is_returning or not service.HasField("previous_spec")
         # The first spec of a service has no update to finish. It counts unless it is known to have failed.
         has_failed = service.outcome in (RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED)
+        has_failed |= service.trial.cause == CAUSE_RESTARTING
         never_ran = is_returning or (has_failed and not has_run)
     elif service.HasField("previous_spec") and not task_states.is_same_program(previous, old):
         if has_run:  # otherwise the change is part of the unfinished update
@@ -228,6 +230,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
     Earlier failures no longer count, as with `docker service update`.
     """
     edited = copy_of(service)
+    start_trial(edited, now_ms)
     state = service.update_status.state
     edited.update_status.CopyFrom(
         UpdateStatus(state=_RESUMED[state], started_at_unix_ms=now_ms, message="update resumed")

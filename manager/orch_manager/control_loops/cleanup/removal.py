@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from functools import cache, partial
 from itertools import filterfalse
 
-from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids, used_ids
@@ -17,6 +16,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
+from orch_model.services.releases import UNFINISHED
 from orch_proto.objects_pb2 import Config, Login, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
 
 

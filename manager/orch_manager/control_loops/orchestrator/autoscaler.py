@@ -10,7 +10,6 @@ from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.control_loops.orchestrator.autoscale_rule import WINDOW_S, Decision, Sample, decide
-from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
 from orch_manager.state.routes import ingress_nodes
@@ -19,6 +18,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.autoscale import calm_period_ms, cpu_basis, set_autoscaled
+from orch_model.services.releases import UNFINISHED
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HEALTH_STATE_UNHEALTHY

@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
-from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.state import task_states
 from orch_model.job_runs import is_between_runs
 from orch_model.services.canary import PROMOTION_WAIT, has_canary, promotion_wait
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_scheduled
-from orch_model.services.releases import ROLLBACK_STATES
+from orch_model.services.releases import PAUSED, ROLLBACK_STATES
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
 

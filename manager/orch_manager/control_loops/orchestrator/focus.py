@@ -16,7 +16,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from orch_manager.control_loops.orchestrator import outcomes, rolling_update, stable_version
+from orch_manager.control_loops.orchestrator import rolling_update, stable_version
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import desired_replicas, is_eligible
@@ -24,9 +24,11 @@ from orch_manager.control_loops.scheduler.filters import Requirements, meets_pla
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone, slot_of
+from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone
 from orch_model.services.moves import is_moving
 from orch_model.services.pods import partner_of
+from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
+from orch_model.services.verdict import has_lasted
 from orch_proto.objects_pb2 import Service, Task
 
 #: The queued slots that the context has in addition to an update's next batch.
@@ -53,7 +55,7 @@ class Focus:
         self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
-        #: Those at rest with a failure in their history, which the service's outcome depends on.
+        #: Those of a job that are at rest after a failure, which its outcome depends on.
         self._troubled: set[Slot] = set()
 
     @property
@@ -69,8 +71,8 @@ class Focus:
 
     def narrow(self, context: ServiceContext, tasks_of: Callable[[Slot], Sequence[Task]]) -> ServiceContext | None:
         """Adds the tasks that matter to a context without any. Returns None if the decisions need all tasks."""
-        service, config = context.service, rolling_update.effective_config(context)
-        is_rolling = service.update_status.state in rolling_update.ROLLING
+        service, config = context.service, effective_config(context.service)
+        is_rolling = service.update_status.state in ROLLING
         changed, self._changed = self._changed, set()
         sort = self._sort_job if is_job(service) else self._sort
         shown = {slot: tasks for slot in changed if sort(slot, tasks := tasks_of(slot), context)}
@@ -82,14 +84,14 @@ class Focus:
         limit += rolling_update.batch_size(config, outdated=len(self._queued), in_flight=0) if is_rolling else 0
         for slot in sorted(self._queued):
             tasks = tasks_of(slot)
-            if not (is_rolling or _is_held(service)) and outcomes.has_lasted(_live(tasks)[0], config, context.now_ms):
+            if not (is_rolling or _is_held(service)) and has_lasted(_live(tasks)[0], service, context.now_ms):
                 self._queued.remove(slot)
                 self._done.add(slot)
                 continue
             shown[slot] = tasks
             if len(shown) == limit:
                 break
-        shown.update({slot: tasks_of(slot) for slot in islice(self._troubled or self._done, 1)})
+        shown.update({slot: tasks_of(slot) for slot in islice(self._done, 1)})
         narrowed = self._with(context, shown, done=max(0, len(self._done) - 1))
         if has_canary(service):
             narrowed = replace(narrowed, resting_done=len(narrowed.resting))
@@ -114,8 +116,8 @@ class Focus:
             return False  # so does a new limit on the replicas per node
         if has_canary(service):  # additional canaries split the service in two
             return stable_version.is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
-        if state in rolling_update.UNFINISHED:
-            return bool(self._queued) or state in rolling_update.PAUSED  # otherwise the update may be complete
+        if state in UNFINISHED:
+            return bool(self._queued) or state in PAUSED  # otherwise the update may be complete
         if is_misplaced or any(
             task.spec_version != service.spec_version or task_states.limits_error(task) for task in live
         ):
@@ -153,24 +155,22 @@ class Focus:
         return group is self._changed
 
     def _group_of(self, task: Task, history: Sequence[Task], context: ServiceContext) -> set[Slot]:
-        service, config = context.service, rolling_update.effective_config(context)
+        service, config = context.service, effective_config(context.service)
         version, is_placed = service.spec_version, task.spec.placement == service.spec.task.placement
         has_failed = any(task_states.has_failed(other) and other.spec_version == version for other in history)
         is_over = context.now_ms >= rolling_update.up_since_ms(task) + config.delay_ms
         if _is_held(service):
             return self._held_group_of(task, service) if task_states.is_serving(task) and is_over else self._changed
-        if service.update_status.state in rolling_update.ROLLING:
+        if service.update_status.state in ROLLING:
             is_sound = task_states.is_serving(task) and not has_failed
             if is_sound and (task.spec_version != version or not (is_placed or _may_stay(task, context))):
                 return self._queued
             return self._done if is_sound and is_over and is_placed else self._changed
         if task.spec_version != version or not is_placed:
             return self._changed
-        if outcomes.has_lasted(task, config, context.now_ms):
-            if has_failed:
-                self._troubled.add(slot_of(task))
+        if has_lasted(task, service, context.now_ms):
             return self._done
-        return self._changed if has_failed else self._queued
+        return self._changed if task.restart_count else self._queued
 
     def _held_group_of(self, task: Task, service: Service) -> set[Slot]:
         is_stable = task.spec_version == service.previous_spec_version != service.spec_version
@@ -180,7 +180,7 @@ class Focus:
 
 
 def _is_held(service: Service) -> bool:
-    return has_canary(service) or service.update_status.state in rolling_update.PAUSED
+    return has_canary(service) or service.update_status.state in PAUSED
 
 
 def _may_stay(task: Task, context: ServiceContext) -> bool:

@@ -10,7 +10,6 @@ import math
 from typing import Final
 
 from orch_manager.clock import Clock
-from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
 from orch_manager.state.routes import ingress_nodes
@@ -20,6 +19,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.autoscale import set_autoscaled, was_autoscaled
 from orch_model.services.modes import desired_tasks
+from orch_model.services.releases import UNFINISHED
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Service, Task
 
 #: How often a service that is due is checked while it waits for reports or tasks.

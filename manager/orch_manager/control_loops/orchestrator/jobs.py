@@ -25,13 +25,14 @@ from orch_manager.store.schema import copy_of
 from orch_model.job_runs import describe_run, is_between_runs
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, is_scheduled, slot_of
+from orch_model.services.verdict import start_trial
 from orch_proto.objects_pb2 import Service, Task
 
 
 def with_new_run(service: Service, now_ms: int) -> Service:
     """Returns a copy of a job that runs again from the start."""
     edited = copy_of(service)
-    edited.ClearField("outcome")
+    start_trial(edited, now_ms)
     edited.spec_version += 1
     edited.ClearField("global_nodes")
     start_waiting(edited, now_ms)

@@ -5,14 +5,16 @@ A move is a start-first handover. Unlike in a drain, the old task may stay, so a
 
 from __future__ import annotations
 
-from orch_manager.control_loops.orchestrator import outcomes, rolling_update
+from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired, SetMove
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.state import task_states
 from orch_model.events import failure_text
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import monitor_ms, progress_deadline_ms
+from orch_model.services.modes import progress_deadline_ms
 from orch_model.services.moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
+from orch_model.services.releases import UNFINISHED
+from orch_model.services.verdict import has_lasted, monitor_period_ms
 from orch_proto.objects_pb2 import MoveState, Service, Task, TaskMove
 
 
@@ -21,7 +23,7 @@ def update_obstacle(service: Service, task: Task) -> str:
     if has_canary(service):
         return "the service has a canary release"
     is_outdated = task.spec_version != service.spec_version or task.spec.placement != service.spec.task.placement
-    is_updating = service.waits_for or service.update_status.state in rolling_update.UNFINISHED
+    is_updating = service.waits_for or service.update_status.state in UNFINISHED
     return "the service has an unfinished update" if is_outdated or is_updating else ""
 
 
@@ -37,7 +39,7 @@ def decide(context: ServiceContext) -> Decisions:
                 failed.add(old.move.node_id)
                 decisions.actions.append(_advance(old, ABANDONED, problem))
                 decisions.actions += [SetDesired(new, task_states.SHUTDOWN, "its move was abandoned")] if new else []
-            elif new and outcomes.has_lasted(new, context.service.spec.update, context.now_ms):
+            elif new and has_lasted(new, context.service, context.now_ms):
                 decisions.actions.append(SetDesired(old, task_states.SHUTDOWN, f"moved to {old.move.node_name}"))
         elif new is not None:
             _settle(new, context, decisions)
@@ -69,8 +71,8 @@ def _failure(new: Task | None, context: ServiceContext, decisions: Decisions) ->
     if problem or grace_end_ms:
         return problem or "that node is down"
     if new.status.state == task_states.RUNNING:
-        if not outcomes.has_lasted(new, config, context.now_ms):
-            decisions.wake_at(new.running_since_unix_ms + monitor_ms(config))
+        if not has_lasted(new, context.service, context.now_ms):
+            decisions.wake_at(new.running_since_unix_ms + monitor_period_ms(context.service))
         return ""
     due_ms = max(new.meta.created_at_unix_ms or context.now_ms, context.leader_since_ms) + progress_deadline_ms(config)
     decisions.wake_at(due_ms)

@@ -27,6 +27,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
+from orch_model.services.releases import PAUSED
 from orch_model.services.restart import decide_restart
 from orch_proto.objects_pb2 import Task
 
@@ -93,7 +94,7 @@ def decide_update(
     slots, name = Slots(context), context.service.spec.annotations.name
     due = {action.slot for action in decisions.actions if isinstance(action, Create)}
     decisions.actions = [action for action in decisions.actions if isinstance(action, SetLimits | SetPlacement)]
-    is_paused = context.service.update_status.state in rolling_update.PAUSED
+    is_paused = context.service.update_status.state in PAUSED
     for task in (task for task in context.tasks if task.id in owners):
         owner, node = owners[task.id], context.nodes.get(task.node_id)
         has_asked = owner.replaced_for == name

@@ -27,15 +27,10 @@ from orch_model.services import restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.pods import keeps_partner, partner_of
-from orch_model.services.releases import can_roll_back
+from orch_model.services.releases import PAUSED, ROLLING, can_roll_back, effective_config
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import CanaryStage, FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
-
-ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
-PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
-UNFINISHED = (*ROLLING, *PAUSED)
-_ROLLING_BACK = (UpdateState.UPDATE_STATE_ROLLBACK_STARTED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +56,6 @@ class _Progress:
     away: list[Slot]
     #: When the last slot came up, 0 before the first.
     last_up_ms: int
-
-
-def effective_config(context: ServiceContext) -> UpdateConfig:
-    """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
-    service = context.service
-    return service.spec.rollback if service.update_status.state in _ROLLING_BACK else service.spec.update
 
 
 def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> bool:
@@ -174,7 +163,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     status = context.service.update_status
     if status.state not in ROLLING and _is_up_to_date(slots):
         return decisions, None  # the usual case, in which measuring the progress would change nothing
-    config = effective_config(context)
+    config = effective_config(context.service)
     progress = _measure(slots, config, decisions)
     if status.state in ROLLING:
         change = _final_status(slots, config, progress, decisions)

@@ -16,7 +16,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetMove,
 )
-from orch_manager.control_loops.orchestrator.stack_outcomes import set_outcome
+from orch_manager.releases.stack_outcomes import set_outcome
 from orch_manager.state import task_states
 from orch_manager.state.containers import taken_ports
 from orch_manager.state.routes import fit_restored_routes, note_last_route
@@ -25,6 +25,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.modes import is_standalone
 from orch_model.services.runs import carry_over
+from orch_model.services.verdict import start_trial
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
@@ -153,6 +154,7 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         status.started_at_unix_ms = transaction.now_unix_ms
         status.completed_at_unix_ms = 0
         status.is_automatic_rollback = True
+        start_trial(edited, transaction.now_unix_ms)
         edited.has_run = edited.previous_never_ran = True
         if stack := transaction.get(Stack, service.stack_id):
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)

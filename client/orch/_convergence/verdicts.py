@@ -1,0 +1,180 @@
+"""Combines the counts of a service's tasks with the leader's verdict, and puts that into words. No I/O."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from orch._convergence.evaluation import NONE_DOWN, ServiceConvergence, ServiceProgress, evaluate_services, short_name
+from orch._convergence.pods import apply_pods
+from orch_model.services.modes import is_job, is_scheduled
+from orch_model.services.releases import ROLLBACK_STATES
+from orch_model.services.restart import was_lost
+from orch_model.services.slots import is_current
+from orch_model.services.task_counts import is_stopping
+from orch_model.services.verdict import (
+    MAY_COMPLETE,
+    Evidence,
+    Verdict,
+    judge,
+    last_exit,
+    may_be_one_shot,
+    monitor_period_ms,
+    start_trial,
+)
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Node, Service, Task
+
+_WORKED: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED)
+#: The states that come from counting tasks. The others already repeat what the leader has stored.
+_COUNTED: Final = (
+    ServiceConvergence.CONVERGED,
+    ServiceConvergence.WORKING,
+    ServiceConvergence.FAILED,
+    ServiceConvergence.UNPLACED,
+)
+
+
+class VerdictReader:
+    """Follows the verdicts on services during one wait, and remembers their crashes for the report.
+
+    Args:
+        since_unix_ms: when the change began. Crashes before that are not reported.
+    """
+
+    def __init__(self, since_unix_ms: int = 0) -> None:
+        self._since_unix_ms = since_unix_ms
+        #: The tasks that have crashed during this wait, by service ID and task ID, oldest first.
+        self._crashed: dict[str, dict[str, Task]] = {}
+        #: How far the cluster's clock is known to be ahead of this machine's.
+        self._lag_ms = 0
+
+    def evaluate(
+        self,
+        services: Sequence[Service],
+        tasks: Mapping[str, Sequence[Task]],
+        down: Mapping[str, Node] = NONE_DOWN,
+        *,
+        now_ms: int,
+    ) -> list[ServiceProgress]:
+        """Returns the progress of each service, ordered by name.
+
+        Args:
+            services: the services to wait for.
+            tasks: all their tasks, by service ID.
+            down: the nodes that are down, by ID.
+            now_ms: the Unix time on this machine.
+        """
+        found = evaluate_services(services, tasks, down)
+        latest_ms = max((task.running_since_unix_ms for own in tasks.values() for task in own), default=0)
+        self._lag_ms = max(self._lag_ms, latest_ms - now_ms)
+        for service in services:
+            if service.pending_delete or service.fault or is_scheduled(service):
+                continue
+            evidence = Evidence(service, tasks.get(service.id, ()), down.__contains__, now_ms + self._lag_ms)
+            progress = self._with_crashes(found[service.spec.annotations.name], evidence)
+            if progress.verdict in _COUNTED and service.update_status.state not in ROLLBACK_STATES:
+                progress = _with_verdict(progress, self._verdict(evidence), evidence)
+                progress = replace(progress, unfinished=self._is_unfinished(evidence))
+            found[progress.name] = progress
+        return apply_pods(services, found)
+
+    def _verdict(self, evidence: Evidence) -> Verdict:
+        service = evidence.service
+        if service.outcome not in _WORKED:
+            return Verdict(service.outcome, service.trial.cause, service.trial.task_id)
+        # The trial is over, but a drain or a later wait asks whether the service works now. The same rules answer that.
+        service = copy.deepcopy(service)
+        if service.trial.since_unix_ms < self._since_unix_ms:
+            start_trial(service, self._since_unix_ms)
+        service.ClearField("outcome")
+        return judge(replace(evidence, service=service))
+
+    def _with_crashes(self, progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
+        """Records new crashes, which the task history may forget before the wait ends."""
+        crashed = self._crashed.setdefault(evidence.service.id, {})
+        for task in sorted(filter(_has_crashed, evidence.tasks), key=lambda task: task.status.timestamp_unix_ms):
+            if task.status.timestamp_unix_ms >= self._since_unix_ms and is_current(task, evidence.service):
+                crashed[task.id] = task
+        if not crashed:
+            return progress
+        last = next(reversed(crashed.values()))
+        what = f"failed: {last.status.error}" if last.status.state == types.TASK_STATE_FAILED else "exited with code 0"
+        return replace(progress, crashes=len(crashed), last_crash=f"{short_name(last)} {what}", crashed_task=last.id)
+
+    def _is_unfinished(self, evidence: Evidence) -> bool:
+        """Returns whether a task that is meant to end has outlived its monitor period during this wait."""
+        period_ms = monitor_period_ms(evidence.service)
+        return _is_one_shot(evidence) and any(
+            self._since_unix_ms < task.running_since_unix_ms + period_ms <= evidence.now_ms
+            for task in evidence.tasks
+            if task.status.state == task.desired_state == types.TASK_STATE_RUNNING
+            and task.status.health.state != types.HEALTH_STATE_HEALTHY
+        )
+
+
+def _with_verdict(progress: ServiceProgress, verdict: Verdict, evidence: Evidence) -> ServiceProgress:
+    if verdict.outcome == objects.RELEASE_OUTCOME_FAILED:
+        return _as_failure(progress, verdict, evidence)
+    if verdict.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS:
+        return _as_undecided(progress, evidence)
+    # The missing tasks have finished their work, or the stack file tolerates their failure.
+    is_complete = verdict.outcome in _WORKED and progress.achieved < progress.desired
+    if is_complete and not any(is_stopping(task) and not evidence.is_down(task.node_id) for task in evidence.tasks):
+        return replace(progress, verdict=ServiceConvergence.CONVERGED, reason="", failing_task="")
+    return progress
+
+
+def _as_undecided(progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
+    if progress.verdict is ServiceConvergence.UNPLACED:
+        return progress
+    reason = progress.reason
+    if progress.verdict is ServiceConvergence.CONVERGED and progress.running and not is_job(evidence.service):
+        goal = "finish or stay up" if _is_one_shot(evidence) else "stay up"
+        reason = f"checking that new tasks {goal} for {monitor_period_ms(evidence.service) / 1000:g} s"
+    return replace(progress, verdict=ServiceConvergence.WORKING, reason=reason)
+
+
+def _as_failure(progress: ServiceProgress, verdict: Verdict, evidence: Evidence) -> ServiceProgress:
+    failed = replace(progress, verdict=ServiceConvergence.FAILED)
+    if verdict.cause == objects.CAUSE_CRASH_LOOP:
+        # A long crash loop pushes the verdict's task out of the history.
+        named = [task for task in evidence.tasks if task.id == verdict.task_id]
+        crashed = last_exit(named or (task for task in evidence.tasks if is_current(task, evidence.service)))
+        if crashed is None:
+            return replace(failed, reason="its tasks keep crashing")
+        return replace(failed, reason=_crash_reason(crashed), failing_task=crashed.id)
+    if progress.verdict is ServiceConvergence.CONVERGED:  # it has recovered, and the verdict is about to follow
+        return _as_undecided(progress, evidence)
+    if verdict.cause == objects.CAUSE_OVERDUE and progress.verdict is ServiceConvergence.WORKING:
+        return replace(failed, reason=f"the progress deadline has passed ({progress.reason or 'tasks are missing'})")
+    return progress  # the other slots get their turn, and the counts say when that is over
+
+
+def _crash_reason(task: Task) -> str:
+    name, status = short_name(task), task.status
+    if status.state == types.TASK_STATE_COMPLETE:
+        return f"{name} keeps exiting with code 0 (to run it once, set restart_policy.condition to on-failure)"
+    times = f" {task.restart_count + 1} times in a row" if task.restart_count else ""
+    return f"{name} failed{times}: {status.error or status.message} (it will be restarted)"
+
+
+def _has_crashed(task: Task) -> bool:
+    """Returns whether a program failed, or exited although it is meant to keep running."""
+    if task.status.state != types.TASK_STATE_COMPLETE:
+        return task.status.state == types.TASK_STATE_FAILED and not was_lost(task)
+    policy = task.spec.restart
+    may_end = task.HasField("job_iteration") or policy.condition in MAY_COMPLETE
+    return not may_end and policy.delay_ms <= defaults.DEPLOY_RESTART_WAIT_MS
+
+
+def _is_one_shot(evidence: Evidence) -> bool:
+    """Returns whether a service is probably meant to end. Servers use ``on-failure`` too, but have never completed."""
+    if not may_be_one_shot(evidence.service):
+        return False
+    never_restarts = evidence.service.spec.task.restart.condition == types.RESTART_CONDITION_NONE
+    return never_restarts or any(task.status.state == types.TASK_STATE_COMPLETE for task in evidence.tasks)

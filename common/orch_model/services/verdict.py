@@ -1,0 +1,267 @@
+"""The rules that say whether a change to a service has worked. No I/O.
+
+A change puts its service on trial. It succeeds once every slot has a task that has lasted, or has finished its work.
+One crash does not fail it: many programs exit until their database is up, and rely on being restarted.
+See docs/decisions/0096-one-judge.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from orch_model.services.canary import awaits_promotion, has_canary
+from orch_model.services.job_completions import SlotState, current_run
+from orch_model.services.modes import (
+    Slot,
+    desired_tasks,
+    is_global,
+    is_job,
+    is_scheduled,
+    monitor_ms,
+    progress_deadline_ms,
+    slot_of,
+)
+from orch_model.services.releases import PAUSED, ROLLING, effective_config
+from orch_model.services.slots import has_finished_its_work, is_current, is_unplaced, not_restarted
+from orch_model.services.task_counts import is_up_to_date
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Cause, ReleaseOutcome, Service, Task
+
+#: The restart conditions under which a task that exits with code 0 is done.
+MAY_COMPLETE: Final = (types.RESTART_CONDITION_NONE, types.RESTART_CONDITION_ON_FAILURE)
+_FAILURES: Final = (objects.CAUSE_CRASH_LOOP, objects.CAUSE_NOT_RESTARTED, objects.CAUSE_OVERDUE)
+#: A verdict names the first of these that applies to a slot. A slot that only needs time hides the last two.
+_RANKS: Final = (
+    *_FAILURES,
+    objects.CAUSE_RESTARTING,
+    objects.CAUSE_NONE,
+    objects.CAUSE_UNPLACED,
+    objects.CAUSE_NODE_DOWN,
+)
+_EXITS: Final = (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """What a service is judged by."""
+
+    service: Service
+    #: Its tasks, including finished ones.
+    tasks: Sequence[Task]
+    #: Returns whether the node with an ID is down.
+    is_down: Callable[[str], bool]
+    now_ms: int
+    #: The number of slots that are known to work, and that `tasks` leaves out.
+    proven_slots: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """How a change has fared so far."""
+
+    outcome: ReleaseOutcome.ValueType
+    cause: Cause.ValueType = objects.CAUSE_NONE
+    #: The task that shows the cause, if it is still known.
+    task_id: str = ""
+    #: When the verdict may change although no task does.
+    review_at_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Unproven:
+    """A slot in which the change has not worked yet."""
+
+    cause: Cause.ValueType
+    task_id: str = ""
+    #: When its running task will have lasted, or 0.
+    lasts_at_ms: int = 0
+    #: When its task will be overdue, or 0.
+    due_at_ms: int = 0
+
+
+def start_trial(service: Service, now_ms: int) -> None:
+    """Discards a service's verdict, so that it is judged again. Earlier crashes do not count."""
+    service.ClearField("outcome")
+    service.trial.CopyFrom(objects.Trial(since_unix_ms=now_ms))
+
+
+def judge(evidence: Evidence) -> Verdict:
+    """Returns the verdict on a service. A failure stands until the service works, or a new trial starts."""
+    service = evidence.service
+    desired = desired_tasks(service)
+    if is_scheduled(service):  # its runs have outcomes of their own
+        return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
+    if service.update_status.state in PAUSED:
+        return Verdict(objects.RELEASE_OUTCOME_PAUSED)
+    if service.waits_for or desired is None:
+        return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
+    proven, unproven = _job_slots(evidence) if is_job(service) else _service_slots(evidence)
+    proven += evidence.proven_slots
+    failed = sum(slot.cause in _FAILURES for slot in unproven)
+    if _tolerates(service, failed, desired):
+        proven += failed
+        unproven = [slot for slot in unproven if slot.cause not in _FAILURES]
+    if has_canary(service):
+        if awaits_promotion(service) and not unproven:
+            return Verdict(objects.RELEASE_OUTCOME_CANARY)
+    elif proven >= desired:
+        is_rolling = service.update_status.state in ROLLING
+        return Verdict(objects.RELEASE_OUTCOME_MONITORED if is_rolling else objects.RELEASE_OUTCOME_SUCCEEDED)
+    return _unproven_verdict(service, unproven)
+
+
+def _unproven_verdict(service: Service, slots: Sequence[_Unproven]) -> Verdict:
+    worst = min(slots, key=lambda slot: _RANKS.index(slot.cause), default=_Unproven(objects.CAUSE_NONE))
+    # Success takes all slots, and a failure only one.
+    all_last_at_ms = max((slot.lasts_at_ms for slot in slots), default=0)
+    review_at_ms = min(filter(None, (all_last_at_ms, *(slot.due_at_ms for slot in slots))), default=None)
+    if worst.cause in _FAILURES:
+        return Verdict(objects.RELEASE_OUTCOME_FAILED, worst.cause, worst.task_id, review_at_ms)
+    if service.outcome == objects.RELEASE_OUTCOME_FAILED:
+        return Verdict(service.outcome, service.trial.cause, service.trial.task_id, review_at_ms)
+    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and service.has_run
+    if (has_worked or service.outcome == objects.RELEASE_OUTCOME_CANARY) and worst.cause != objects.CAUSE_RESTARTING:
+        # Waking, autoscaling and drains start tasks too, but cast no doubt on the version.
+        return Verdict(service.outcome, review_at_ms=review_at_ms)
+    return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
+
+
+def _tolerates(service: Service, failed: int, desired: int) -> bool:
+    """Returns whether an update succeeds despite its failed slots (Compose: ``max_failure_ratio``)."""
+    if not service.update_status.state or has_canary(service) or failed >= desired:
+        return False
+    return failed / desired <= effective_config(service).max_failure_ratio
+
+
+def may_be_one_shot(service: Service) -> bool:
+    """Returns whether a regular service looks like a job: it can exit without a restart and publishes no ports."""
+    may_end = service.spec.task.restart.condition in MAY_COMPLETE
+    return may_end and not is_job(service) and not service.spec.endpoint.ports
+
+
+def monitor_period_ms(service: Service) -> int:
+    """Returns how long a new task without a health check has to run.
+
+    A task that runs once gets longer to fail. Only the restart condition ``none`` counts for that, because servers
+    commonly use ``on-failure``.
+    """
+    config = effective_config(service)
+    runs_once = service.spec.task.restart.condition == types.RESTART_CONDITION_NONE and may_be_one_shot(service)
+    return defaults.DEPLOY_ONE_SHOT_WAIT_MS if runs_once and not config.HasField("monitor_ms") else monitor_ms(config)
+
+
+def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
+    """Returns whether a task is healthy, or has run for the monitor period. After a crash, only the period counts."""
+    if not _is_up(task):
+        return False
+    follows_crash = task.restart_count and task.meta.created_at_unix_ms > service.trial.since_unix_ms
+    if task.status.health.state == types.HEALTH_STATE_HEALTHY and not follows_crash:
+        return True
+    return now_ms >= task.running_since_unix_ms + monitor_period_ms(service)
+
+
+def last_exit(tasks: Iterable[Task]) -> Task | None:
+    """Returns the latest task that has ended by itself."""
+    exited = (task for task in tasks if task.status.state in _EXITS)
+    return max(exited, key=lambda task: (task.status.timestamp_unix_ms, task.restart_count), default=None)
+
+
+def _is_up(task: Task) -> bool:
+    has_limits = not task.limits_version or task.status.limits.version == task.limits_version
+    return task.status.state == types.TASK_STATE_RUNNING and has_limits
+
+
+def _service_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
+    """Returns the number of slots in which the current version works, and the others that it has reached."""
+    service = evidence.service
+    by_slot: defaultdict[Slot, list[Task]] = defaultdict(list)
+    for task in evidence.tasks:
+        if task.desired_state != types.TASK_STATE_REMOVE:
+            by_slot[slot_of(task)].append(task)
+    proven, unproven = 0, []
+    for tasks in by_slot.values():
+        live = [task for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING]
+        if findings := [_examine(task, tasks, evidence) for task in live if is_up_to_date(task, service)]:
+            # A slot has two such tasks while one moves to another node.
+            if findings[0] and all(findings):
+                unproven.append(findings[0])
+            else:
+                proven += 1
+        elif is_current(max(tasks, key=lambda task: task.meta.created_at_unix_ms), service):
+            done, exhausted = not_restarted(service, [], tasks)
+            proven += len(done)
+            unproven += [_Unproven(objects.CAUSE_NOT_RESTARTED, task.id) for task in exhausted]
+        elif live and is_global(service) and service.update_status.state not in ROLLING:
+            proven += 1  # the update has skipped a node that accepts no new tasks
+    return proven, unproven
+
+
+def _examine(task: Task, slot_tasks: Sequence[Task], evidence: Evidence) -> _Unproven | None:
+    """Returns why a live task does not prove its slot yet, or None if it does."""
+    service, now_ms = evidence.service, evidence.now_ms
+    if evidence.is_down(task.node_id):
+        return _Unproven(objects.CAUSE_NODE_DOWN, task.id)
+    if has_lasted(task, service, now_ms) or _is_periodic(task, slot_tasks):
+        return None
+    lasts_at_ms = task.running_since_unix_ms + monitor_period_ms(service) if _is_up(task) else 0
+    cause, task_id = objects.CAUSE_NONE, ""
+    if task.restart_count:
+        ended = last_exit(slot_tasks) or Task()
+        if _is_crash_loop(task, evidence):
+            return _Unproven(objects.CAUSE_CRASH_LOOP, ended.id, lasts_at_ms)
+        cause, task_id = objects.CAUSE_RESTARTING, ended.id
+    elif is_unplaced(task):
+        cause, task_id = objects.CAUSE_UNPLACED, task.id
+    if lasts_at_ms:
+        return _Unproven(cause, task_id, lasts_at_ms)
+    since_ms = max(task.meta.created_at_unix_ms or now_ms, service.trial.since_unix_ms)
+    due_at_ms = since_ms + progress_deadline_ms(effective_config(service))
+    if now_ms >= due_at_ms:
+        return _Unproven(objects.CAUSE_OVERDUE, task.id)
+    return _Unproven(cause, task_id, due_at_ms=due_at_ms)
+
+
+def _is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
+    """Returns whether a task repeats a successful one after a long delay, the usual way to emulate cron in Swarm."""
+    ended = last_exit(slot_tasks) if task.restart_count else None
+    return ended is not None and ended.status.state == types.TASK_STATE_COMPLETE and has_finished_its_work(ended)
+
+
+def _is_crash_loop(replacement: Task, evidence: Evidence) -> bool:
+    """Returns whether a restarted task is no longer worth waiting for. It was created when its predecessor crashed."""
+    service, trial = evidence.service, evidence.service.trial
+    crashed_ms = replacement.meta.created_at_unix_ms or evidence.now_ms
+    is_earlier, is_excused = crashed_ms <= trial.since_unix_ms, crashed_ms <= trial.excused_until_unix_ms
+    free_restarts = defaults.RESTART_BACKOFF_FREE if is_job(service) else 1
+    if replacement.restart_count > free_restarts and not (is_earlier or is_excused):
+        return True
+    if replacement.desired_state >= types.TASK_STATE_RUNNING or service.update_status.state in ROLLING:
+        return False  # it has no delay left, or the update's failure action decides
+    longest_ms = defaults.DEPLOY_STARTUP_WAIT_MS if is_excused else defaults.DEPLOY_RESTART_WAIT_MS
+    return replacement.not_before_unix_ms - max(crashed_ms, trial.since_unix_ms) > longest_ms
+
+
+def _job_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
+    """Returns the number of completions, and the other slots that the run has started."""
+    run = current_run(evidence.service, evidence.tasks).values()
+    unproven = []
+    for state, task, attempts in run:
+        if state is SlotState.FAILED:
+            unproven.append(_Unproven(objects.CAUSE_NOT_RESTARTED, task.id))
+        elif state is not SlotState.COMPLETED:
+            unproven.append(_examine_attempt(task, attempts, evidence))
+    return len(run) - len(unproven), unproven
+
+
+def _examine_attempt(task: Task, attempts: Sequence[Task], evidence: Evidence) -> _Unproven:
+    if not task.restart_count:
+        return _Unproven(objects.CAUSE_NONE)
+    # A job with a limit gets all its attempts.
+    is_hopeless = not task.spec.restart.max_attempts and _is_crash_loop(task, evidence)
+    ended = last_exit(attempts) or Task()
+    return _Unproven(objects.CAUSE_CRASH_LOOP if is_hopeless else objects.CAUSE_RESTARTING, ended.id)

@@ -1,0 +1,82 @@
+"""Stores the leader's verdict on a service. `orch_model.services.verdict` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from orch_manager.releases.stack_outcomes import is_on_trial
+from orch_manager.state.pods import pod_services
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import desired_tasks, is_standalone
+from orch_model.services.verdict import Evidence, judge, start_trial
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import Node, Service, Task
+
+
+def needs_verdict(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service is on trial. A crash still counts while the rest of its stack's deploy is under way."""
+    if is_standalone(service):
+        return False
+    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and service.has_run
+    return not has_worked or is_on_trial(reader, service.stack_id)
+
+
+def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[Task], proven_slots: int) -> int | None:
+    """Judges a service (see `Evidence`) and stores the result. Returns when to judge it again, in Unix milliseconds."""
+    evidence = _evidence(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
+    verdict, edited = judge(evidence), copy_of(service)
+    is_new_failure = verdict.cause == objects.CAUSE_CRASH_LOOP and service.outcome != verdict.outcome
+    if is_new_failure and _others_are_starting(transaction, service):
+        edited.trial.excused_until_unix_ms = transaction.now_unix_ms
+        verdict = judge(replace(evidence, service=edited))
+    edited.outcome = verdict.outcome
+    # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
+    if verdict.cause != service.trial.cause:
+        edited.trial.cause, edited.trial.task_id = verdict.cause, verdict.task_id
+    # A service without tasks succeeds, but that says nothing about its programs.
+    edited.has_run |= verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and desired_tasks(service) != 0
+    if edited != service:
+        transaction.stage(edited)
+    return verdict.review_at_ms
+
+
+def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
+    """Starts a new trial for a decided service that does not work now. A deploy answers for all its services."""
+    if service.outcome not in (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_FAILED):
+        return
+    retried = copy_of(service)
+    start_trial(retried, now_ms)
+    tasks = reader.find(Task, service_id=service.id)
+    is_well = judge(_evidence(reader, retried, tasks, now_ms)).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+    if not is_well:
+        start_trial(service, now_ms)
+
+
+def _evidence(
+    reader: StoreReader, service: Service, tasks: Sequence[Task], now_ms: int, proven_slots: int = 0
+) -> Evidence:
+    def is_down(node_id: str) -> bool:
+        node = reader.get(Node, node_id)
+        return node is not None and node.status.state == objects.NODE_STATE_DOWN
+
+    return Evidence(service, tasks, is_down, now_ms, proven_slots)
+
+
+def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
+    """Returns whether another service of the stack, which the crashing one may need, is on its way."""
+    if not crashing.stack_id:
+        return False
+    for other in reader.find(Service, stack_id=crashing.stack_id):
+        if other.outcome != objects.RELEASE_OUTCOME_IN_PROGRESS or other.pending_delete or is_standalone(other):
+            continue
+        # The members of a pod wait for each other.
+        if all(member.id != crashing.id and _only_needs_time(member) for member in pod_services(reader, other)):
+            return True
+    return False
+
+
+def _only_needs_time(service: Service) -> bool:
+    return not (service.trial.cause or service.waits_for or service.outcome == objects.RELEASE_OUTCOME_PAUSED)
