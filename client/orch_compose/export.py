@@ -160,7 +160,7 @@ def _table(message: Any, path: str = "", table: _Table | None = None) -> _Table:
     for field, value in message.ListFields():
         if field.name in _SKIPPED or f"{message.DESCRIPTOR.name}.{field.name}" in _SKIPPED:
             continue
-        key = with_key(path, message.DESCRIPTOR.name, field.name)
+        key = with_key(path, field)
         if field.message_type and not field.is_repeated:
             _table(value, key, table)
         elif (plain := _plain(field, value)) != {} and not (isinstance(plain, str) and (key, plain) in _DEFAULTS):

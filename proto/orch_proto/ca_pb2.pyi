@@ -538,7 +538,9 @@ class IssueSignInCodeRequest(_message.Message):
 
     USER_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """Who signs in. Empty means the caller. Only admins may name a user."""
+    """Who signs in. Empty means the caller. Only admins may name a user.
+    Safe: the access table leaves it to administrators.
+    """
     def __init__(
         self,
         *,

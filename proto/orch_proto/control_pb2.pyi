@@ -2540,7 +2540,9 @@ class ClusterInfoRequest(_message.Message):
 
     ALL_MANAGERS_FIELD_NUMBER: _builtins.int
     all_managers: _builtins.bool
-    """Add what the other managers find wrong with etcd. Each has its own certificate and network path."""
+    """Add what the other managers find wrong with etcd. Each has its own certificate and network path.
+    Safe: it is ignored unless the caller may see the datastore.
+    """
     def __init__(
         self,
         *,

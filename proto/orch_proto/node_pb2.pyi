@@ -742,7 +742,9 @@ class VolumeCreateCall(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Options of the local driver. The manager moves them to the store, where mounts inherit them."""
+        """Options of the local driver. The manager moves them to the store, where mounts inherit them.
+        Safe: they are checked as part of a VolumeSpec.
+        """
 
     def __init__(
         self,
@@ -802,14 +804,20 @@ class VolumePruneCall(_message.Message):
     ONLY_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
-    """Also remove named volumes."""
+    """Also remove named volumes.
+    Safe: the manager allows only anonymous volumes.
+    """
     team: _builtins.str
-    """Set by the manager for a deployer: other owners' volumes are kept."""
+    """Set by the manager for a deployer: other owners' volumes are kept.
+    Safe: the manager sets it.
+    """
     @_builtins.property
     def filter(self) -> Global___PruneFilter: ...
     @_builtins.property
     def keep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Set by the manager: glob patterns for the volumes that services mount."""
+        """Set by the manager: glob patterns for the volumes that services mount.
+        Safe: the manager sets it.
+        """
 
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -923,7 +931,9 @@ class VolumeRemoveCall(_message.Message):
     names_copy: _builtins.bool
     """The user has named this node's copy, so it is deleted even if it is diverged or left behind."""
     team: _builtins.str
-    """Set by the manager for a deployer: the volume must be an anonymous one of theirs."""
+    """Set by the manager for a deployer: the volume must be an anonymous one of theirs.
+    Safe: the manager sets it.
+    """
     def __init__(
         self,
         *,
@@ -1696,9 +1706,13 @@ class RoutesServedCall(_message.Message):
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
-    """See routes_digest in orch_model.ingress.listing."""
+    """See routes_digest in orch_model.ingress.listing.
+    Safe: the answer only confirms what the caller knows.
+    """
     @_builtins.property
-    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Safe: the answer only confirms what the caller knows."""
+
     def __init__(
         self,
         *,
@@ -1737,8 +1751,11 @@ class NodeCall(_message.Message):
     USAGE_FIELD_NUMBER: _builtins.int
     ROUTES_SERVED_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
+    """Safe: the server overwrites it."""
     client: _builtins.str
-    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
+    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it.
+    Safe: the server overwrites it.
+    """
     @_builtins.property
     def image_list(self) -> Global___ImageListCall: ...
     @_builtins.property
@@ -2867,11 +2884,17 @@ class RelayCall(_message.Message):
     VOLUME_READ_FIELD_NUMBER: _builtins.int
     VOLUME_WRITE_FIELD_NUMBER: _builtins.int
     client: _builtins.str
-    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
+    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it.
+    Safe: the server overwrites it.
+    """
     team: _builtins.str
-    """Set by the manager for the image calls of a deployer (orch_model/access/image_scope.py)."""
+    """Set by the manager for the image calls of a deployer (orch_model/access/image_scope.py).
+    Safe: the server overwrites it.
+    """
     @_builtins.property
-    def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Safe: the server overwrites it."""
+
     @_builtins.property
     def copy_out(self) -> Global___CopyOutCall: ...
     @_builtins.property

@@ -606,9 +606,13 @@ class ContainerSpec(_message.Message):
     storage_size_bytes: _builtins.int
     """Disk space for the writable layer (storage_opt.size); 0: the default."""
     docker_api: _builtins.str
-    """The role of a mounted Docker socket: "read", "deploy" or "admin". Empty: read."""
+    """The role of a mounted Docker socket: "read", "deploy" or "admin". Empty: read.
+    Safe: `task_access` limits what the socket may do.
+    """
     docker_api_prefix: _builtins.str
-    """Makes that socket act as this team. The socket of a team's own task always does."""
+    """Makes that socket act as this team. The socket of a team's own task always does.
+    Safe: `task_access` limits what the socket may do.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -628,7 +632,9 @@ class ContainerSpec(_message.Message):
     @_builtins.property
     def healthcheck(self) -> _types_pb2.HealthConfig: ...
     @_builtins.property
-    def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]: ...
+    def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]:
+        """With secrets, configs, devices and the runtime's own mounts, these stay below its limit of 1,024."""
+
     @_builtins.property
     def secrets(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.SecretReference]: ...
     @_builtins.property
@@ -770,7 +776,9 @@ class TaskSpec(_message.Message):
     @_builtins.property
     def log_driver(self) -> _types_pb2.LogDriver: ...
     @_builtins.property
-    def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachmentConfig]: ...
+    def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachmentConfig]:
+        """The limit is as many as the network process connects a task to."""
+
     @_builtins.property
     def standalone(self) -> Global___StandaloneConfig:
         """Set for a container outside any service. It is stored as a one-replica service that service lists omit.
@@ -779,7 +787,9 @@ class TaskSpec(_message.Message):
 
     @_builtins.property
     def grants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only in the state of 0.1.0, and for its nodes: the privileges that an administrator has given this spec."""
+        """Only in the state of 0.1.0, and for its nodes: the privileges that an administrator has given this spec.
+        Safe: the manager clears them.
+        """
 
     def __init__(
         self,

@@ -943,9 +943,11 @@ class Platform(_message.Message):
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
     VARIANT_FIELD_NUMBER: _builtins.int
     os: _builtins.str
-    """"linux" """
+    """Nodes shorten the values of an image's platform to these limits.
+    "linux"
+    """
     architecture: _builtins.str
-    """the OCI name, such as "amd64" or "arm64" """
+    """The OCI name, such as "amd64" or "arm64"."""
     variant: _builtins.str
     def __init__(
         self,
@@ -1190,7 +1192,9 @@ class PortConfig(_message.Message):
     protocol: Global___PortProtocol.ValueType
     target_port: _builtins.int
     published_port: _builtins.int
-    """0: chosen by the allocator."""
+    """0: chosen by the allocator.
+    Safe: `allowance` checks it against the team's ports.
+    """
     mode: Global___PublishMode.ValueType
     host_ip: _builtins.str
     """The address to listen on. Empty means all addresses."""
@@ -1389,7 +1393,9 @@ class NetworkAttachmentConfig(_message.Message):
     interface_name: _builtins.str
     priority: _builtins.int
     @_builtins.property
-    def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The network process takes 64, including the short name."""
+
     @_builtins.property
     def driver_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -2221,7 +2227,9 @@ class Privileges(_message.Message):
     SELINUX_LABEL_FIELD_NUMBER: _builtins.int
     privileged: _builtins.bool
     allow_new_privileges: _builtins.bool
-    """Setuid programs work. Admission sets it to true if it is absent, as in Docker."""
+    """Setuid programs work. Admission sets it to true if it is absent, as in Docker.
+    Safe: a setuid program gains nothing that `user: root` would not give.
+    """
     seccomp: _builtins.str
     """"unconfined" or a profile in OCI JSON format. If empty, the default profile is used."""
     apparmor: _builtins.str

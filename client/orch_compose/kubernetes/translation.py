@@ -43,7 +43,7 @@ def take(message: Any, name: str, default: Any = None) -> Any:
 def untranslated(message: Any, path: str = "") -> Iterator[str]:
     """Yields the stack file's key for each field that is still set. Never a value, which may be a password."""
     for field, value in message.ListFields():
-        key = with_key(path, message.DESCRIPTOR.name, field.name)
+        key = with_key(path, field)
         if not field.message_type or isinstance(value, Mapping) or not field.message_type.fields:
             yield key
         else:

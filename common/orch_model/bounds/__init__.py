@@ -1,1 +1,1 @@
-"""The limits of every field of every request: their kinds, their table, and the check that applies them."""
+"""The limits of every field of every request: their kinds, their names, and the check that applies them."""

@@ -73,7 +73,7 @@ class Data(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """The values of an enum. The table does not list these, because the enum's definition does."""
+    """The values of an enum. A field does not declare these, because the enum's definition does."""
 
     values: frozenset[int]
 
@@ -89,7 +89,7 @@ class Many(NamedTuple):
     """A list or map of up to `most` entries."""
 
     most: int
-    #: The limit of each value. Messages have their own rows in the table, and enums need none.
+    #: The limit of each value. Messages and enums need none.
     each: Scalar | None = None
     #: The limit of each key of a map.
     key: Scalar | None = None

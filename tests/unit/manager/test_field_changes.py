@@ -148,7 +148,7 @@ def test_every_field_has_a_key_of_the_stack_file(kind: type[ServiceSpec], table:
             continue
         key, known = "", table
         for field in path:
-            key = with_key(key, field.containing_type.name, field.name)
+            key = with_key(key, field)
         for word in key.split("."):
             if word not in known and not NOT_IN_FILES.search(key):
                 unknown.add(key)

@@ -122,7 +122,7 @@ def _differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, st
     for field in old.DESCRIPTOR.fields:
         if field.name in INTERNAL_FIELDS or (field.name == "platforms" and _has_image_platforms(old, new)):
             continue
-        inner_path, inner_key = path + field.name, with_key(key, old.DESCRIPTOR.name, field.name)
+        inner_path, inner_key = path + field.name, with_key(key, field)
         before, after = getattr(old, field.name), getattr(new, field.name)
         if field.name == "env" or (field.message_type is not None and field.message_type.GetOptions().map_entry):
             yield from _pair_differences(inner_path, inner_key, _pairs(before), _pairs(after))
