@@ -1076,6 +1076,8 @@ class UpdateStatus(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     IS_AUTOMATIC_ROLLBACK_FIELD_NUMBER: _builtins.int
     CANARY_FIELD_NUMBER: _builtins.int
+    PAUSED_BY_FIELD_NUMBER: _builtins.int
+    UNPLACED_BEFORE_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     started_at_unix_ms: _builtins.int
     completed_at_unix_ms: _builtins.int
@@ -1083,6 +1085,10 @@ class UpdateStatus(_message.Message):
     is_automatic_rollback: _builtins.bool
     """The rollback was the failure action of an update, and no user asked for it."""
     canary: Global___CanaryStage.ValueType
+    paused_by: _builtins.str
+    """The user who has paused it. Empty if a failure has."""
+    unplaced_before: _builtins.int
+    """How many replicas had no node under the earlier version either. The update does not wait for that many."""
     def __init__(
         self,
         *,
@@ -1092,10 +1098,12 @@ class UpdateStatus(_message.Message):
         message: _builtins.str = ...,
         is_automatic_rollback: _builtins.bool = ...,
         canary: Global___CanaryStage.ValueType = ...,
+        paused_by: _builtins.str = ...,
+        unplaced_before: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "paused_by", b"paused_by", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state", "unplaced_before", b"unplaced_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

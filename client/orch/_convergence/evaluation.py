@@ -16,12 +16,22 @@ from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import PROMOTION_WAIT, awaits_promotion, canary_count, has_canary, promotion_wait
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_suspended, slot_of
+from orch_model.services.modes import (
+    Slot,
+    desired_tasks,
+    is_global,
+    is_job,
+    is_scheduled,
+    is_suspended,
+    monitor_ms,
+    slot_of,
+)
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.verdict import MAY_COMPLETE
 from orch_model.templates.placeholders import slot_name
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_FAILED,
@@ -335,15 +345,23 @@ def _verdict(
     if service.waits_for:
         return ServiceConvergence.WAITING
     missing = [task for task in live if task.status.state < TASK_STATE_RUNNING]
-    is_monitored = state == UpdateState.UPDATE_STATE_UPDATING and not (live and all(map(_is_verified, live)))
+    is_updating = state == UpdateState.UPDATE_STATE_UPDATING
+    is_monitored = is_updating and not _may_skip_monitor(service, live)
     settled = len(live) == len(current) == running and not is_monitored and not has_canary(service)
     if settled and running <= desired <= running + done:
         return ServiceConvergence.CONVERGED
     if exhausted and (has_canary(service) or (settled and running <= desired <= running + done + exhausted)):
         return ServiceConvergence.FAILED
-    if missing and all(is_unplaced(task) for task in missing) and len(live) >= desired:
+    passed_over = service.update_status.unplaced_before if is_updating and not has_canary(service) else 0
+    if len(missing) > passed_over and all(map(is_unplaced, missing)) and len(live) >= desired:
         return ServiceConvergence.UNPLACED
     return ServiceConvergence.WORKING
+
+
+def _may_skip_monitor(service: Service, live: list[Task]) -> bool:
+    """Returns whether health checks end the wait for an update. A period that a user has lengthened is waited out."""
+    is_lengthened = monitor_ms(service.spec.update) > defaults.UPDATE_MONITOR_MS
+    return bool(live) and all(map(_is_verified, live)) and not is_lengthened
 
 
 def _is_verified(task: Task) -> bool:

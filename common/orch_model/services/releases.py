@@ -27,6 +27,11 @@ def effective_config(service: Service) -> UpdateConfig:
     return service.spec.rollback if state in ROLLBACK_STATES and state in UNFINISHED else service.spec.update
 
 
+def is_paused_by_failure(service: Service) -> bool:
+    """Returns whether the next deploy tries a paused update again. It does not undo a user's pause."""
+    return service.update_status.state in PAUSED and not service.update_status.paused_by
+
+
 def spec_has_run(service: Service) -> bool:
     """Returns whether the current spec of a service has worked in all its slots."""
     return service.has_run or (service.outcome == RELEASE_OUTCOME_MONITORED and desired_tasks(service) != 0)

@@ -116,6 +116,9 @@ def judge(evidence: Evidence) -> Verdict:
 
 
 def _unproven_verdict(service: Service, slots: Sequence[_Unproven]) -> Verdict:
+    if service.update_status.state in ROLLING and not has_canary(service):
+        # The update deals with these slots, and may still have work to do in others.
+        slots = [slot for slot in slots if slot.cause not in (objects.CAUSE_NOT_RESTARTED, objects.CAUSE_OVERDUE)]
     worst = min(slots, key=lambda slot: _RANKS.index(slot.cause), default=_Unproven(objects.CAUSE_NONE))
     # Success takes all slots, and a failure only one.
     all_last_at_ms = max((slot.lasts_at_ms for slot in slots), default=0)

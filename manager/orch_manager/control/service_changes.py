@@ -77,6 +77,7 @@ def write_spec(
         edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
         edited.update_status.started_at_unix_ms = now_ms
         edited.update_status.message = "rollback requested"
+        edited.update_status.paused_by = ""
         edited.waits_for = ""
     transaction.update(edited)
     if is_standalone(edited):

@@ -19,7 +19,7 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.grants import drop_grants
 from orch_manager.upgrade.teams import convert_prefixes
 from orch_model.compatibility import SCHEMA_VERSION, schema_of
-from orch_proto.objects_pb2 import Cluster, Secret, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Secret, Service, VolumeCopy
 
 Conversion = Callable[[Transaction], None]
 
@@ -43,9 +43,19 @@ def _keep_superseded_copies(transaction: Transaction) -> None:
             transaction.update(edited)
 
 
+def _note_who_paused(transaction: Transaction) -> None:
+    """0.1.0 told a user's pause from a failure only by its message."""
+    for service in transaction.all(Service):
+        noun, _, user = service.update_status.message.partition(" paused by ")
+        if noun in ("update", "rollback") and user:
+            edited = transaction.edit(Service, service.id)
+            edited.update_status.paused_by = user
+            transaction.update(edited)
+
+
 #: For each schema version, the conversions that lead to it from the version before, in order.
 CONVERSIONS: Final[Mapping[int, Sequence[Conversion]]] = {
-    2: (convert_logins, _keep_superseded_copies, convert_prefixes),
+    2: (convert_logins, _keep_superseded_copies, convert_prefixes, _note_who_paused),
 }
 
 

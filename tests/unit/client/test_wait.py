@@ -107,6 +107,17 @@ def test_a_passed_health_check_ends_the_wait(state: types.UpdateState.ValueType)
     assert stack.status(0) == 0
 
 
+def test_a_long_monitor_period_is_waited_out() -> None:
+    """The update may still be rolled back, although its task is healthy."""
+    stack = Stack("web")
+    web = stack.services["web"]
+    web.update_status.state, web.spec.update.monitor_ms = types.UPDATE_STATE_UPDATING, 20_000
+    stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
+    assert stack.status(10) is None
+    web.update_status.state = types.UPDATE_STATE_COMPLETED
+    assert stack.status(20) == 0
+
+
 @pytest.mark.parametrize(("code", "words"), [(1, "failed 2 times in a row: exit 1"), (0, "keeps exiting with code 0")])
 def test_the_second_crash_fails_the_deploy(code: int, words: str) -> None:
     """A crash loop is reported even if the next attempt already runs."""

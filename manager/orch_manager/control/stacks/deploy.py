@@ -40,7 +40,7 @@ from orch_manager.store.transaction import PendingState
 from orch_model.limits import stack_size_problems
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
-from orch_model.services.releases import PAUSED
+from orch_model.services.releases import is_paused_by_failure
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
@@ -242,7 +242,7 @@ class DeploymentPlanner:
                 path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
             )
             self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
-        elif current.spec == spec and current.update_status.state in PAUSED:
+        elif current.spec == spec and is_paused_by_failure(current):
             edited, change = with_update_resumed(current, self._now_ms)
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
@@ -257,7 +257,7 @@ class DeploymentPlanner:
             if current.waits_for:
                 # Restart the wait, because this deploy may have changed the dependencies.
                 start_waiting(restarted, self._now_ms)
-            retry_if_unwell(self._reader, restarted, self._now_ms)
+            self._review(restarted)
             if restarted != current:
                 self._resumed.append(restarted)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
@@ -266,9 +266,9 @@ class DeploymentPlanner:
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
         edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
-        if edited.update_status.state in PAUSED:
+        if is_paused_by_failure(edited):
             edited, _ = with_update_resumed(edited, self._now_ms)
-        retry_if_unwell(self._reader, edited, self._now_ms)
+        self._review(edited)
         self._result.updates.append(edited)
         fields = field_changes(current.spec, spec, self._network_names)
         in_place = edited.spec_version == current.spec_version or task_states.only_limits_differ(current.spec, spec)
@@ -281,6 +281,15 @@ class DeploymentPlanner:
         if replaces:
             self._replaced.add(spec.annotations.name)
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+
+    def _review(self, edited: Service) -> None:
+        """Deals with trouble that a service had before this deploy, and that the deploy does not end."""
+        retry_if_unwell(self._reader, edited, self._now_ms)
+        name, user = name_of(edited), edited.update_status.paused_by
+        if user:
+            self._result.warnings.append(
+                f"{user} has paused the update of {name}: `orch service resume {name}` continues it"
+            )
 
     @cached_property
     def _network_names(self) -> dict[str, str]:

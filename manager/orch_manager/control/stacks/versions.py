@@ -14,7 +14,7 @@ from orch_model.enums import enum_word
 from orch_model.ingress.syntax import route_name
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_standalone
-from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, can_roll_back, spec_has_run
+from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, can_roll_back, is_paused_by_failure, spec_has_run
 from orch_model.services.verdict import start_trial
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import CAUSE_RESTARTING, RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED, Service
@@ -61,7 +61,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
             )
         )
         edited.update_status.canary = _first_stage(edited, service, is_rollback=is_rollback)
-    elif state in PAUSED:
+    elif is_paused_by_failure(service):
         # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
         if spec == service.spec or (spec.update, spec.rollback) != (service.spec.update, service.spec.rollback):
             edited, _ = with_update_resumed(edited, now_ms)
@@ -210,6 +210,7 @@ def with_update_paused(service: Service, author: str, what: str) -> Service:
         edited.update_status.state = next(paused for paused, rolling in _RESUMED.items() if rolling == status.state)
         noun = "update" if status.state == UpdateState.UPDATE_STATE_UPDATING else "rollback"
         edited.update_status.message = f"{noun} paused by {author}"
+    edited.update_status.paused_by = author
     return edited
 
 
@@ -235,6 +236,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
     edited.update_status.CopyFrom(
         UpdateStatus(state=_RESUMED[state], started_at_unix_ms=now_ms, message="update resumed")
     )
+    edited.update_status.unplaced_before = service.update_status.unplaced_before
     edited.update_status.canary = (
         CanaryStage.CANARY_STAGE_STARTING if has_canary(service) else service.update_status.canary
     )

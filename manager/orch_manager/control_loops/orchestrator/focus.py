@@ -165,7 +165,9 @@ class Focus:
             is_sound = task_states.is_serving(task) and not has_failed
             if is_sound and (task.spec_version != version or not (is_placed or _may_stay(task, context))):
                 return self._queued
-            return self._done if is_sound and is_over and is_placed else self._changed
+            # A slot that is done tells the update that its first batch has passed.
+            has_passed = bool(self._done) or context.now_ms >= rolling_update.monitored_until_ms(task, service)
+            return self._done if is_sound and is_over and is_placed and has_passed else self._changed
         if task.spec_version != version or not is_placed:
             return self._changed
         if has_lasted(task, service, context.now_ms):

@@ -8,7 +8,7 @@ which a slot that is not running has failed.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import filterfalse
 
 from orch_manager.control_loops.orchestrator import handover
@@ -28,6 +28,8 @@ from orch_model.services.canary import awaits_promotion, has_canary, next_steps
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.pods import keeps_partner, partner_of
 from orch_model.services.releases import PAUSED, ROLLING, can_roll_back, effective_config
+from orch_model.services.slots import is_unplaced
+from orch_model.services.task_counts import is_up_to_date
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import CanaryStage, FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
@@ -41,9 +43,10 @@ class SetUpdateState:
     message: str
     roll_back: bool = False
     canary: CanaryStage.ValueType | None = None
+    unplaced_before: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Progress:
     """The slots of an update, grouped by progress."""
 
@@ -56,6 +59,8 @@ class _Progress:
     away: list[Slot]
     #: When the last slot came up, 0 before the first.
     last_up_ms: int
+    #: No slot is done before this time.
+    first_batch_end_ms: int
 
 
 def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> bool:
@@ -74,6 +79,51 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
 def up_since_ms(task: Task) -> int:
     """Returns the time from which the delay after a running task counts."""
     return max(task.status.timestamp_unix_ms, task.status.container.started_at_unix_ms)
+
+
+def monitored_until_ms(task: Task, service: Service) -> int:
+    """Returns when a running task has shown that its version does not crash early, or 0 if that is known already."""
+    is_rollback = service.update_status.state != UpdateState.UPDATE_STATE_UPDATING
+    if is_rollback or task.status.health.state == HealthState.HEALTH_STATE_HEALTHY:
+        return 0
+    return task.running_since_unix_ms + monitor_ms(service.spec.update)
+
+
+def _first_batch_end_ms(slots: Slots) -> int:
+    """Returns until when no further batch begins, so that an early crash leaves the other replicas running."""
+    context = slots.context
+    if context.resting_done or has_canary(context.service):
+        return 0
+    new = (task for task in context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
+    return min((monitored_until_ms(task, context.service) for task in new), default=0)
+
+
+def _unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
+    """Counts the outdated slots that have no node, although their version runs elsewhere."""
+    serving = [task for task in slots.context.tasks if task_states.is_serving(task)]
+
+    def lacks_only_room(task: Task) -> bool:
+        return is_unplaced(task) and any(
+            other.spec_version == task.spec_version and other.spec.placement == task.spec.placement for other in serving
+        )
+
+    return sum(all(map(lacks_only_room, slots.live[slot])) for slot in outdated)
+
+
+def _left_without_node(slots: Slots) -> set[Slot]:
+    """Returns the slots that the update does not wait for.
+
+    They need not be those that had no node before, because a waiting task takes the first node that becomes free.
+    """
+    service = slots.context.service
+    if has_canary(service) or not service.update_status.unplaced_before:
+        return set()
+    unplaced = (
+        slot
+        for slot, live in slots.live.items()
+        if all(is_unplaced(task) and not slots.is_outdated(task) for task in live)
+    )
+    return set(sorted(unplaced)[: service.update_status.unplaced_before])
 
 
 def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> int:
@@ -97,71 +147,76 @@ def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
     return min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
 
 
-def _measure(  # noqa: PLR0912 - one branch for each state of a slot
-    slots: Slots, config: UpdateConfig, decisions: Decisions
-) -> _Progress:
-    context = slots.context
-    started_ms = context.service.update_status.started_at_unix_ms
-    progress = _Progress([], [], [], [], [], 0)
-    placement = slots.spec.task.placement
-    last_up = 0
-    for slot, tasks in sorted(slots.all.items()):
-        live = slots.live.get(slot, [])
-        new = [task for task in tasks if task.spec_version == slots.version and task.spec.placement == placement]
-        new = [] if slots.is_stable(slot) else new
-        current = [task for task in live if not slots.is_outdated(task)]
-        running = [
-            task
-            for task in current
-            if task.status.state == task_states.RUNNING and task.desired_state == task_states.RUNNING
-        ]
-        overdue = False
-        if not running and new and current:
-            due_ms = max(_first_attempt_ms(context, new), context.leader_since_ms) + progress_deadline_ms(config)
-            overdue = context.now_ms >= due_ms
-            if not overdue:
-                decisions.wake_at(due_ms)
-        failures = [task for task in new if _failed_in_update(task, config, context.service)]
-        if (overdue or failures) and slots.accepts_new_task(slot):
-            progress.failed.append(slot)
-            if failures and context.now_ms < (end_ms := _delay_end_ms(slots, config, failures)):
-                decisions.wake_at(end_ms)
-                progress.in_flight.append(slot)
-            elif live or slots.is_exhausted(slot):
-                progress.settled.append(slot)
-        elif running and any(task_states.awaits_limits(task) for task in running):
-            due_ms = max(started_ms, context.leader_since_ms) + progress_deadline_ms(config)
-            if context.now_ms < due_ms:
-                decisions.wake_at(due_ms)
-                progress.in_flight.append(slot)
-            else:
-                progress.failed.append(slot)
-                progress.settled.append(slot)
-        elif running:
-            up_ms = max(up_since_ms(task) for task in running)
-            last_up = max(last_up, up_ms)
-            created_by_update = any(task.meta.created_at_unix_ms >= started_ms for task in running)
-            if created_by_update and context.now_ms < up_ms + config.delay_ms:
-                decisions.wake_at(up_ms + config.delay_ms)
-                progress.in_flight.append(slot)
-            else:
-                progress.settled.append(slot)
-        elif current and slots.accepts_new_task(slot):
+def _measure(slots: Slots, config: UpdateConfig, decisions: Decisions) -> _Progress:
+    progress = _Progress([], [], [], [], [], 0, _first_batch_end_ms(slots))
+    without_node = _left_without_node(slots)
+    for slot in sorted(slots.all):
+        if slot in without_node:
+            progress.settled.append(slot)
+        else:
+            _measure_slot(slots, slot, config, progress, decisions)
+    return progress
+
+
+def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> None:
+    context, live = slots.context, slots.live.get(slot, [])
+    new = [] if slots.is_stable(slot) else [task for task in slots.all[slot] if is_up_to_date(task, context.service)]
+    current = [task for task in live if not slots.is_outdated(task)]
+    running = [task for task in current if task.status.state == task.desired_state == task_states.RUNNING]
+    is_overdue = False
+    if new and current and not running:
+        since_ms = max(_first_attempt_ms(context, new), context.leader_since_ms)
+        is_overdue = not _waits_until(since_ms + progress_deadline_ms(config), context, decisions)
+    failures = [task for task in new if _failed_in_update(task, config, context.service)]
+    if (is_overdue or failures) and slots.accepts_new_task(slot):
+        progress.failed.append(slot)
+        if failures and _waits_until(_delay_end_ms(slots, config, failures), context, decisions):
             progress.in_flight.append(slot)
-        elif live and slots.accepts_new_task(slot):
-            progress.outdated.append(slot)
-        elif live and not task_states.node_is_up(context.nodes.get(live[0].node_id)):
-            progress.away.append(slot)
-        elif slots.is_exhausted(slot):
-            progress.settled.append(slot)  # the new task has completed or will not be restarted
-    return replace(progress, last_up_ms=last_up)
+        elif live or slots.is_exhausted(slot):
+            progress.settled.append(slot)
+    elif running:
+        _measure_running(context, running, config, progress, decisions)
+    elif current and slots.accepts_new_task(slot):
+        progress.in_flight.append(slot)
+    elif live and slots.accepts_new_task(slot):
+        progress.outdated.append(slot)
+    elif live and not task_states.node_is_up(context.nodes.get(live[0].node_id)):
+        progress.away.append(slot)
+    elif slots.is_exhausted(slot):
+        progress.settled.append(slot)  # the new task has completed or will not be restarted
+
+
+def _measure_running(
+    context: ServiceContext, running: list[Task], config: UpdateConfig, progress: _Progress, decisions: Decisions
+) -> None:
+    """Files a slot in which a task of the right version runs."""
+    slot, started_ms = slot_of(running[0]), context.service.update_status.started_at_unix_ms
+    if any(map(task_states.awaits_limits, running)):
+        due_ms = max(started_ms, context.leader_since_ms) + progress_deadline_ms(config)
+        is_in_flight = _waits_until(due_ms, context, decisions)
+        if not is_in_flight:
+            progress.failed.append(slot)
+    else:
+        up_ms = max(map(up_since_ms, running))
+        progress.last_up_ms = max(progress.last_up_ms, up_ms)
+        is_new = any(task.meta.created_at_unix_ms >= started_ms for task in running)
+        end_ms = max(up_ms + config.delay_ms if is_new else 0, progress.first_batch_end_ms)
+        is_in_flight = _waits_until(end_ms, context, decisions)
+    (progress.in_flight if is_in_flight else progress.settled).append(slot)
+
+
+def _waits_until(at_ms: int, context: ServiceContext, decisions: Decisions) -> bool:
+    """Returns whether a time is still to come, and sets a timer for it if so."""
+    if context.now_ms < at_ms:
+        decisions.wake_at(at_ms)
+    return context.now_ms < at_ms
 
 
 def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     """Returns the next actions of an update. A status change must be written before any further action."""
     slots, decisions = Slots(without_stable_tasks(context)), Decisions()
     status = context.service.update_status
-    if status.state not in ROLLING and _is_up_to_date(slots):
+    if status.state not in ROLLING and _has_nothing_to_update(slots):
         return decisions, None  # the usual case, in which measuring the progress would change nothing
     config = effective_config(context.service)
     progress = _measure(slots, config, decisions)
@@ -169,6 +224,9 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
         change = _final_status(slots, config, progress, decisions)
         if change is not None:
             return Decisions(), change
+        unplaced = _unplaced_before(slots, progress.outdated)
+        if unplaced > status.unplaced_before:
+            return Decisions(), SetUpdateState(status.state, status.message, unplaced_before=unplaced)
     elif status.state in PAUSED:
         return Decisions(), None
     decisions.actions += [
@@ -188,7 +246,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     return with_versions(slots, decisions), None
 
 
-def _is_up_to_date(slots: Slots) -> bool:
+def _has_nothing_to_update(slots: Slots) -> bool:
     placement = slots.spec.task.placement
     live = (task for tasks in slots.live.values() for task in tasks)
     return all(task.spec.placement == placement and not slots.is_outdated(task) for task in live)

@@ -16,6 +16,7 @@ from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import Slot
 from orch_model.services.pods import keeps_partner
 from orch_model.services.releases import can_roll_back
+from orch_model.services.slots import is_unplaced
 from orch_model.services.task_counts import is_up_to_date
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED
@@ -40,8 +41,9 @@ def updated_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replic
             reached.append(slot)
         else:
             # The canaries of an abandoned version go first, then the slots that have the least to lose.
+            # In a slot without a node, a canary would never start.
             is_stable = all(task.spec_version == service.previous_spec_version for task in live)
-            others.append((is_stable, not live, any(map(task_states.is_serving, live)), slot))
+            others.append((is_stable, all(map(is_unplaced, live)), any(map(task_states.is_serving, live)), slot))
     if service.update_status.state == UPDATE_STATE_PAUSED:
         return set(reached)
     return set([*reached, *(rank[-1] for rank in sorted(others))][: canary_count(service, replicas)[0]])

@@ -160,6 +160,7 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
     status.state = change.state
     status.message = message
+    status.unplaced_before = max(status.unplaced_before, change.unplaced_before)
     status.canary = status.canary if change.canary is None else change.canary
     if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
         status.completed_at_unix_ms = transaction.now_unix_ms
