@@ -10,12 +10,14 @@ from dataclasses import replace
 
 import pytest
 
-from orch_manager.control_loops.orchestrator import focus, handover, jobs, loop, outcomes, rolling_update, slots
-from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
-from orch_manager.control_loops.orchestrator.loop import Orchestrator, _global_nodes, _Nodes
+from orch_manager.control_loops.orchestrator import focus, handover, jobs, rolling_update, slots
+from orch_manager.control_loops.orchestrator.decisions import ServiceContext
+from orch_manager.control_loops.orchestrator.loop import Orchestrator, _Nodes
+from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.state import task_states
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.modes import is_global, is_job
+from orch_model.services.verdict import Evidence, judge
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_DRAIN, ServiceSpec, StackSpec, Team
 from orch_proto.types_pb2 import (
@@ -156,7 +158,7 @@ def test_the_end_of_a_task_costs_the_same_among_more_tasks(shape: str) -> None:
 )
 def test_a_change_to_many_slots_costs_the_same_per_slot(shape: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orch_manager.store.transaction.STAGED_OBJECTS", 16)
-    monkeypatch.setattr(loop, "_LONGEST_REDECIDED", 0)
+    monkeypatch.setattr("orch_manager.control_loops.orchestrator.turn._LONGEST_REDECIDED", 0)
 
     async def cost(size: int) -> Counter[str]:
         spec = service("web", size)
@@ -231,16 +233,20 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
     """Returns a list that gets the decisions for each narrowed context, and those for the whole one."""
     original, results = Orchestrator._context, list[tuple[object, object]]()
 
+    def outcome(context: ServiceContext) -> int:
+        evidence = Evidence(context.service, context.tasks, lambda _: False, context.now_ms, context.resting_done)
+        return judge(evidence).outcome
+
     def decide(context: ServiceContext) -> tuple[object, ...]:
-        nodes = is_global(context.service) and len(_global_nodes(context)) + len(context.resting)
+        nodes = is_global(context.service) and len(global_nodes(context)) + len(context.resting)
         if is_job(context.service):
             decisions = jobs.decide(context)
-            return sorted(map(repr, decisions.actions)), decisions.wake_ms, nodes, outcomes.decide(context, Decisions())
+            return sorted(map(repr, decisions.actions)), decisions.wake_ms, nodes, outcome(context)
         first, (second, change) = slots.decide(context), rolling_update.decide(context)
         for decisions in (first, second):
             handover.delay_for_proxy(context, decisions)
         actions = sorted(map(repr, (*first.actions, *second.actions)))
-        return actions, first.wake_ms, change, nodes, outcomes.decide(context, Decisions())
+        return actions, first.wake_ms, change, nodes, outcome(context)
 
     def checked(self: Orchestrator, transaction: Transaction, service_id: str) -> ServiceContext:
         context = original(self, transaction, service_id)
@@ -268,7 +274,7 @@ def test_leaving_out_slots_changes_no_decision(seed: int, monkeypatch: pytest.Mo
     """Updates, canaries, pauses, jobs, scaling, placements, failures, drains and lost nodes overlap at random."""
     rng, results = random.Random(seed), compare_with_all_tasks(monkeypatch)
     monkeypatch.setattr(focus, "_QUEUED_SHOWN", 2)
-    monkeypatch.setattr(loop, "_LONGEST_REDECIDED", 0)
+    monkeypatch.setattr("orch_manager.control_loops.orchestrator.turn._LONGEST_REDECIDED", 0)
     monkeypatch.setattr("orch_manager.store.transaction.STAGED_OBJECTS", 20)
 
     async def scenario() -> None:

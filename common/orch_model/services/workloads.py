@@ -1,0 +1,33 @@
+"""The kinds of thing that are stored as a service."""
+
+from __future__ import annotations
+
+import enum
+
+from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone
+from orch_model.services.pods import partner_of
+from orch_proto.objects_pb2 import Service
+
+
+class Workload(enum.Enum):
+    """What decides how many tasks a service has, and when."""
+
+    REPLICATED = "replicated"
+    GLOBAL = "global"
+    JOB = "job"
+    SCHEDULED_JOB = "scheduled job"
+    #: A member of a pod that follows its partner's tasks. The pod's owner is replicated or global.
+    SHARER = "sharer"
+    #: A standalone container, which is a service with one slot.
+    CONTAINER = "container"
+
+
+def workload_of(service: Service) -> Workload:
+    """Returns the kind of a service."""
+    if is_standalone(service):
+        return Workload.CONTAINER
+    if is_job(service):
+        return Workload.SCHEDULED_JOB if is_scheduled(service) else Workload.JOB
+    if partner_of(service.spec.task):
+        return Workload.SHARER
+    return Workload.GLOBAL if is_global(service) else Workload.REPLICATED

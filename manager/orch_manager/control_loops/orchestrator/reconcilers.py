@@ -1,0 +1,141 @@
+"""One reconciler for each kind of workload. Each takes the pure decisions for its kind in order, and applies them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from orch_manager.control_loops.orchestrator import (
+    handover,
+    jobs,
+    moves,
+    rolling_update,
+    schedules,
+    sharers,
+    slots,
+    standalone,
+    writes,
+)
+from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
+from orch_manager.control_loops.orchestrator.turn import Turn
+from orch_manager.releases.judge import needs_verdict, record_verdict
+from orch_manager.store.schema import copy_of
+from orch_model.services.modes import is_global, is_job
+from orch_model.services.workloads import Workload, workload_of
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service
+
+
+def reconcile(turn: Turn) -> None:
+    """Brings a service's tasks closer to its spec, and judges the result."""
+    _forget_routes(turn)
+    _RECONCILERS[workload_of(turn.service)](turn)
+    if not needs_verdict(turn.transaction, turn.service):
+        return
+    if turn.transaction.can_stage(Service, turn.service.id):
+        context = turn.context()
+        turn.wake_at(record_verdict(turn.transaction, context.service, context.tasks, context.resting_done))
+    else:
+        turn.is_unfinished = True
+
+
+def global_nodes(context: ServiceContext) -> set[str]:
+    """Returns the IDs of the nodes that count towards a global service or job."""
+    return jobs.counted_nodes(context) if is_job(context.service) else slots.target_nodes(context)
+
+
+def _reconcile_replicated(turn: Turn) -> None:
+    for decide in (moves.decide, slots.decide):
+        if not _change_tasks(turn, decide(turn.context())):
+            return
+    if not turn.service.waits_for:
+        _advance_update(turn, *rolling_update.decide(turn.context()))
+
+
+def _reconcile_global(turn: Turn) -> None:
+    _count_nodes(turn)
+    _reconcile_replicated(turn)  # its slots are its nodes
+
+
+def _reconcile_sharer(turn: Turn) -> None:
+    sharers.follow_count(turn.transaction, turn.service)
+    if _change_tasks(turn, sharers.decide(turn.transaction, turn.context())) and not turn.service.waits_for:
+        _advance_update(turn, *sharers.decide_update(turn.transaction, turn.context()))
+
+
+def _reconcile_job(turn: Turn) -> None:
+    writes.record_job_run(turn.transaction, turn.service.id)
+    _continue_run(turn)
+
+
+def _reconcile_scheduled_job(turn: Turn) -> None:
+    timers = Decisions()
+    edited = schedules.decide(turn.context(), timers)
+    turn.apply(timers)
+    if edited == turn.service:
+        _continue_run(turn)
+    else:
+        turn.transaction.stage(edited)  # which queues it again
+
+
+def _reconcile_container(turn: Turn) -> None:
+    context = turn.context()
+    removal_ms = standalone.removal_time_ms(context)
+    if removal_ms is not None and removal_ms <= context.now_ms:
+        edited = copy_of(context.service)
+        edited.pending_delete = True
+        turn.transaction.stage(edited)
+    else:
+        turn.wake_at(removal_ms)
+        turn.apply(standalone.decide(context))
+
+
+_RECONCILERS: Final[Mapping[Workload, Callable[[Turn], None]]] = {
+    Workload.REPLICATED: _reconcile_replicated,
+    Workload.GLOBAL: _reconcile_global,
+    Workload.SHARER: _reconcile_sharer,
+    Workload.JOB: _reconcile_job,
+    Workload.SCHEDULED_JOB: _reconcile_scheduled_job,
+    Workload.CONTAINER: _reconcile_container,
+}
+
+
+def _change_tasks(turn: Turn, decisions: Decisions) -> bool:
+    """Applies decisions about tasks that may serve requests. Returns whether there is room for another decision."""
+    handover.delay_for_proxy(turn.context(), decisions)
+    if turn.apply(decisions) and turn.transaction.has_room():
+        return True
+    turn.is_unfinished = True
+    return False
+
+
+def _advance_update(turn: Turn, decisions: Decisions, change: rolling_update.SetUpdateState | None) -> None:
+    if change is None:
+        _change_tasks(turn, decisions)
+    else:
+        writes.write_update_state(turn.transaction, turn.service, change)
+        turn.is_unfinished = True
+
+
+def _continue_run(turn: Turn) -> None:
+    if is_global(turn.service):
+        _count_nodes(turn)
+    turn.apply(jobs.decide(turn.context()))
+
+
+def _count_nodes(turn: Turn) -> None:
+    context = turn.context()
+    writes.record_node_count(turn.transaction, context.service, len(global_nodes(context)) + len(context.resting))
+
+
+def _forget_routes(turn: Turn) -> None:
+    """Takes a service off the ingress nodes once the requests to its last route have had their time."""
+    if not turn.service.unrouted_at_unix_ms:
+        return
+    due_ms = turn.service.unrouted_at_unix_ms + defaults.ROUTE_STOP_DELAY_MS
+    if turn.transaction.now_unix_ms < due_ms:
+        turn.wake_at(due_ms)
+    else:
+        edited = copy_of(turn.service)
+        edited.unrouted_at_unix_ms = 0
+        turn.transaction.stage(edited)

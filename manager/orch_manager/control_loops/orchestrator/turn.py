@@ -1,0 +1,89 @@
+"""A service's turn in a step of the orchestrator: what it reads, what it writes, and what is left for later."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from orch_manager.clock import IdSource
+from orch_manager.control_loops.orchestrator import writes
+from orch_manager.control_loops.orchestrator.decisions import (
+    Action,
+    Create,
+    Decisions,
+    ServiceContext,
+    SetDesired,
+    SetMove,
+    slot_of_action,
+)
+from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
+from orch_model.services.modes import Slot, slot_of
+from orch_proto.objects_pb2 import Service
+
+#: If more actions than this do not fit into a step, they are kept for the next steps instead of being decided again.
+_LONGEST_REDECIDED: Final = STAGED_OBJECTS
+
+
+class Turn:
+    """Applies the decisions about one service, as far as they fit into the transaction.
+
+    Args:
+        transaction: the step's transaction.
+        service_id: a service that exists.
+        ids: generates task IDs.
+        context: returns the input to the next decision, which includes the writes so far.
+    """
+
+    def __init__(
+        self, transaction: Transaction, service_id: str, ids: IdSource, context: Callable[[], ServiceContext]
+    ) -> None:
+        self.transaction = transaction
+        self.context = context
+        self._service_id = service_id
+        self._ids = ids
+        #: When the service needs another turn although nothing has changed.
+        self.wake_ms: int | None = None
+        #: Whether it needs one in the next step.
+        self.is_unfinished = False
+        #: By slot, the rest of a decision that fills several steps.
+        self.backlog: dict[Slot, list[Action]] = {}
+
+    @property
+    def service(self) -> Service:
+        """The service, with the writes so far."""
+        service = self.transaction.get(Service, self._service_id)
+        assert service is not None
+        return service
+
+    def wake_at(self, at_ms: int | None) -> None:
+        """Requests another turn no later than `at_ms`, if that is given."""
+        if at_ms is not None and (self.wake_ms is None or at_ms < self.wake_ms):
+            self.wake_ms = at_ms
+
+    def apply(self, decisions: Decisions) -> bool:
+        """Applies decisions. Returns False if the transaction is full and the rest must wait for the next step."""
+        self.wake_at(decisions.wake_ms)
+        service, actions = self.service, decisions.actions
+        for position, action in enumerate(actions):
+            # A task's shutdown and its replacement must be committed together.
+            is_paired = isinstance(action, SetDesired | SetMove) and any(
+                isinstance(later, Create) and later.slot == slot_of(action.task)
+                for later in actions[position + 1 : position + 5]
+            )
+            if not self.transaction.has_room(4 if is_paired else 1):
+                self.is_unfinished = True
+                if len(actions) - position > _LONGEST_REDECIDED:
+                    self.backlog = _by_slot(actions, position)
+                return False
+            writes.apply(self.transaction, service, action, self._ids)
+        return True
+
+
+def _by_slot(actions: list[Action], applied: int) -> dict[Slot, list[Action]]:
+    """Groups actions by slot, without the slots of those that have been applied."""
+    groups: dict[Slot, list[Action]] = {}
+    for action in actions:
+        groups.setdefault(slot_of_action(action), []).append(action)
+    for action in actions[:applied]:
+        groups.pop(slot_of_action(action), None)
+    return groups
