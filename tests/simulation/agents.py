@@ -89,6 +89,8 @@ class SimulatedAgent:
         self._ids = IdSource(rng)
         self._last_contact_s = float("inf")
         self.connected = True
+        #: How many programs the node has launched.
+        self.starts = 0
         #: What the node says is on its disk.
         self.volumes = VolumeListResult()
 
@@ -306,6 +308,7 @@ class SimulatedAgent:
                 return
             following = next(step for step in STEPS if step > local.state)
             if following == task_states.STARTING:
+                self.starts += 1
                 pod.started()
             if following == task_states.RUNNING:
                 if pod.up(1, pod.release_partner):

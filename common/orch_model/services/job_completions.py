@@ -40,12 +40,18 @@ def is_active(task: Task) -> bool:
     return max(task.desired_state, task.status.state) <= TASK_STATE_RUNNING
 
 
+def is_attempt(task: Task) -> bool:
+    """Returns whether a task counts for its job. One that was withdrawn before it could start does not."""
+    if is_active(task) or task.status.state in restart.EXIT_STATES:
+        return True
+    return task.status.state >= TASK_STATE_ASSIGNED and not task.is_provisional
+
+
 def current_run(service: Service, tasks: Iterable[Task]) -> dict[Slot, JobSlot]:
     """Returns the slots that the job's current run has started, given all tasks of the job."""
     by_slot: dict[Slot, list[Task]] = {}
     for task in tasks:
-        # A task that was withdrawn before it reached a node was not an attempt.
-        if task.spec_version == service.spec_version and (is_active(task) or task.status.state >= TASK_STATE_ASSIGNED):
+        if task.spec_version == service.spec_version and is_attempt(task):
             by_slot.setdefault(slot_of(task), []).append(task)
     return {slot: _job_slot(attempts) for slot, attempts in by_slot.items()}
 

@@ -29,7 +29,7 @@ _MAX_RESTART_COUNT = 2**32 - 1
 #: The most finished tasks that a slot keeps for its restart policy.
 _HISTORY_MAX = 100
 #: Any other state means an external interruption, which causes no restart delay and does not count as an attempt.
-_EXIT_STATES = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
+EXIT_STATES = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
         return RestartDecision(
             restart=False, delay_ms=0, count=0, reason="it completed, and its restart policy is on-failure"
         )
-    if was_lost(task) or task.status.state not in _EXIT_STATES:
+    if was_lost(task) or task.status.state not in EXIT_STATES:
         return RestartDecision(restart=True, delay_ms=0, count=0, reason=f"task {state_reason(task)}")
     if policy.max_attempts:
         done = restarts_so_far(history, task.spec_version, policy.window_ms, now_ms)

@@ -14,7 +14,7 @@ from typing import Final
 from orch_manager.clock import IdSource
 from orch_manager.control.volume_transfers.planning import Plan, check_replaceable, check_users, users
 from orch_manager.errors import translate_errors
-from orch_manager.state import task_states, volume_copies
+from orch_manager.state import job_starts, task_states, volume_copies
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
@@ -134,6 +134,7 @@ class Holds:
             task_states.pin_to_files(new, [task])
             carry_over(task, new, is_restart=False)
         new.desired_state = task_states.READY
+        new.is_provisional = job_starts.has_limited_attempts(new)
         new.expected_volumes.update(dict.fromkeys(plan.volumes, 0))  # even with `x-orch.volume: any`
         transaction.create(new)
         return new.id

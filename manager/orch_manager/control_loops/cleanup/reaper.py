@@ -13,6 +13,7 @@ from orch_manager.state.faults import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.services.job_completions import is_attempt
 from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.restart import history_needed
 from orch_proto import defaults
@@ -113,7 +114,7 @@ def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None
     limit = max(limit, min(sum(task.spec_version in kept for task in ended), 100))
     ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
     # A job's completion may be reported after the task was replaced. It must outlive the replacement.
-    ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task)))
+    ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task), is_attempt(task)))
     # The last task records that the slot is done. Without it, the slot would run again.
     goes_on = any(map(task_states.should_run, tasks)) and not task_states.is_completed_job(ended[-1])
     # A node deletes the files of a container that has no task there, and the next run may not be assigned yet.

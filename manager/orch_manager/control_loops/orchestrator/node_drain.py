@@ -36,5 +36,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     if node.status.state == NODE_STATE_DOWN and not is_standalone(task):
         # Read the grace period from the service, because users may change it while a node is down.
         until = given_up_at_ms(node, context.service.spec.task)
+        if task.is_provisional and task.slot:
+            until = 0  # it cannot be running, and another node can take it
         return (f"node {name} is down", 0) if context.now_ms >= until else ("", until)
     return "", 0

@@ -17,11 +17,13 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetMove,
 )
 from orch_manager.releases.stack_outcomes import set_outcome
-from orch_manager.state import task_states
+from orch_manager.state import job_starts, task_states
 from orch_manager.state.containers import taken_ports
 from orch_manager.state.routes import fit_restored_routes, note_last_route
 from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.modes import is_standalone
 from orch_model.services.runs import carry_over
@@ -83,6 +85,8 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     task.desired_state = action.desired_state
     task.not_before_unix_ms = action.not_before_ms
     task.restart_count = action.restart_count
+    # Before the conversion, a manager of 0.1.0 may take over, and would start the task without confirming it.
+    task.is_provisional = job_starts.has_limited_attempts(task) and is_converted(cluster_of(transaction))
     task.stop_first_reason = action.stop_first_reason
     task.partner_task_id = action.partner_task_id
     task.status.message = action.reason
@@ -120,6 +124,7 @@ def set_desired(transaction: Transaction, action: SetDesired) -> None:
         return
     task = copy_of(current)
     task.desired_state = action.desired_state
+    job_starts.confirm_if_due(task)
     task.awaits_proxy |= action.awaits_proxy
     task.handover_since_unix_ms = 0
     if is_standalone(task) and (container := transaction.get(Service, task.service_id)):
