@@ -19,6 +19,7 @@ from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Stack, Ta
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import (
     DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
+    OBJECT_KIND_NODE,
     OBJECT_KIND_SERVICE,
     OVERLAP_QUEUE,
     OVERLAP_REPLACE,
@@ -173,10 +174,16 @@ async def test_time_limit(cluster: ScheduleCluster) -> None:
 
 @simulated
 async def test_a_drain_fails_the_run(cluster: ScheduleCluster) -> None:
-    """The task is not started again elsewhere, and the entry says why and after how long."""
+    """The task is not started again elsewhere. The drain says so, and the entry says why and after how long."""
     await cluster.deploy(scheduled("@yearly"))
     await cluster.act(run=True)
-    await cluster.set_availability(cluster.running()[0].node_id, NODE_AVAILABILITY_DRAIN)
+    node_id = cluster.running()[0].node_id
+    request = UpdateRequest(kind=OBJECT_KIND_NODE, id=node_id, spec={"node": {"availability": NODE_AVAILABILITY_DRAIN}})
+    _, warnings = await cluster.manager.control._objects.update(request)
+    assert warnings == [
+        f"the drain stops run 1 of shop_job on {node_id}, and it is not retried; to repeat it: orch job run shop_job"
+    ]
+    await asyncio.sleep(2)
     (entry,) = cluster.job.job_status.runs
     assert (cluster.outcomes(), cluster.running()) == (["failed"], [])
     assert "drained" in entry.reason

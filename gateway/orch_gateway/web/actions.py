@@ -108,11 +108,16 @@ async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _
     spec.CopyFrom(target.spec)
     spec.MergeFrom(change)
     is_drain = change.availability == specs.NODE_AVAILABILITY_DRAIN
-    plan = await nodes.plan(target.item, spec, force=is_drain)
-    risks = list(plan.warnings) if is_drain else []  # the data that stays behind
+    try:
+        plan, force = await nodes.plan(target.item, spec), False
+    except FailedPrecondition:
+        if not is_drain:
+            raise
+        plan, force = await nodes.plan(target.item, spec, force=True), True
+    risks = list(plan.warnings) if is_drain else []  # the data that stays behind, and the jobs that are stopped
     del plan.warnings[: len(risks)]
-    command = ["node", *words.split(), *_flags(force=bool(risks)), target.name]
-    return _Proposal(command, plan, partial(nodes.update, target.item, spec, force=bool(risks)), risks)
+    command = ["node", *words.split(), *_flags(force=force), target.name]
+    return _Proposal(command, plan, partial(nodes.update, target.item, spec, force=force), risks)
 
 
 async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:

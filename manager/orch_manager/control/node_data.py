@@ -1,4 +1,4 @@
-"""Guards the data of local volumes when a node is drained or removed."""
+"""Guards the data of local volumes when a node is drained or removed, and names the jobs that a drain stops."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ from orch_manager.state.volume_copies import (
 )
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.services.job_completions import is_active
 from orch_model.services.modes import is_global, is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NodeSpec
-from orch_proto.types_pb2 import VolumeCopyState
+from orch_proto.types_pb2 import RESTART_CONDITION_NONE, VolumeCopyState
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -37,7 +38,7 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
         force: tasks may leave their data behind.
 
     Returns:
-        Warnings about the data that is left behind.
+        Warnings about the data that is left behind, and the runs of jobs that are stopped.
 
     Raises:
         FailedPrecondition: tasks would leave data behind and `force` is not set.
@@ -64,7 +65,19 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
     for copy in transaction.find(VolumeCopy, node_id=node.id):
         if copy.state == CURRENT and copy.volume in volumes:
             _set_state(transaction, copy, LEFT_BEHIND)
-    return _warnings(node, dependents)
+    return _warnings(node, dependents) + sorted(set(_stopped_runs(transaction, node)))
+
+
+def _stopped_runs(reader: StoreReader, node: Node) -> Iterator[str]:
+    """Yields a warning for each task of a job that may have started on a node."""
+    for task in filter(is_active, reader.find(Task, node_id=node.id)):
+        if not task.HasField("job_iteration") or task.is_provisional or task_states.is_stopped(task):
+            continue
+        stop = f"the drain stops run {task.job_iteration} of {task.service_name} on {_name(node)}"
+        if task.spec.restart.condition == RESTART_CONDITION_NONE:
+            yield f"{stop}, and it is not retried; to repeat it: orch job run {task.service_name}"
+        elif task.status.state >= task_states.STARTING:
+            yield f"{stop}; its task starts again on another node" if task.slot else stop
 
 
 def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: bool, rejoin: bool) -> list[str]:
