@@ -123,7 +123,8 @@ def _left_without_node(slots: Slots) -> set[Slot]:
         for slot, live in slots.live.items()
         if all(is_unplaced(task) and not slots.is_outdated(task) for task in live)
     )
-    return set(sorted(unplaced)[: service.update_status.unplaced_before])
+    oldest_first = sorted(unplaced, key=lambda slot: (slots.live[slot][0].meta.created_at_unix_ms, slot))
+    return set(oldest_first[: service.update_status.unplaced_before])
 
 
 def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> int:
@@ -143,6 +144,10 @@ def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
     created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
     if awaits_promotion(context.service):
         return max(started_ms, *created_ms)  # a canary may be replaced days later, when its node fails
+    has_node = not any(is_unplaced(task) and task_states.should_run(task) for task in new)
+    if context.service.update_status.unplaced_before and has_node:
+        # The slot may have been passed over for a long time before a node became free.
+        return max(started_ms, *(task.meta.updated_at_unix_ms or context.now_ms for task in new))
     # After a rollback, the slot's history holds tasks of this version from before the update.
     return min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
 
