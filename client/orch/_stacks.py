@@ -148,16 +148,24 @@ class Stacks(Objects[Stack]):
         return deployment_of(spec.name, response, started_at_unix_ms)
 
     async def rollback(
-        self, stack: str | Deployment, *, to: int = 0, force: bool = False, if_version: int = 0
+        self,
+        stack: str | Deployment,
+        *,
+        to: int = 0,
+        force: bool = False,
+        keep_secrets: bool = False,
+        if_version: int = 0,
     ) -> Deployment:
         """Deploys an earlier version again, with its images, secrets and configs. Wait for it as for a deploy.
 
         Services that the version lacks are removed. Those that were scaled since keep their replica count.
+        Hosts keep their present certificates.
 
         Args:
             stack: a name, or a deploy to undo. That fails if the stack has been deployed again since.
             to: a version from `history`. By default, the last one that ran before the current one.
             force: also restore a version that never ran.
+            keep_secrets: keep the present secrets. Otherwise, a warning names each whose older content returns.
             if_version: the version that the stack must be at.
 
         Raises:
@@ -168,7 +176,7 @@ class Stacks(Objects[Stack]):
         started_at_unix_ms, name = now_unix_ms(), stack if isinstance(stack, str) else stack.name
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
-            rollback=StackRollback(to_version=to, force=force),
+            rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets),
             request_id=os.urandom(16).hex(),
             if_version=if_version,
         )
@@ -181,9 +189,13 @@ class Stacks(Objects[Stack]):
         response = await self._apply(request, time.monotonic() + APPLY_TIMEOUT_S)
         return deployment_of(name, response, started_at_unix_ms)
 
-    async def plan_rollback(self, name: str, *, to: int = 0, force: bool = False) -> PlanStackResponse:
+    async def plan_rollback(
+        self, name: str, *, to: int = 0, force: bool = False, keep_secrets: bool = False
+    ) -> PlanStackResponse:
         """Returns what `rollback` would change and where new tasks would run. It has the same errors."""
-        request = ApplyStackRequest(spec=StackSpec(name=name), rollback=StackRollback(to_version=to, force=force))
+        request = ApplyStackRequest(
+            spec=StackSpec(name=name), rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets)
+        )
         with rpc_errors(f"plan the rollback of the stack {name}"):
             return await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
 

@@ -256,19 +256,23 @@ class StackRollback(_message.Message):
 
     TO_VERSION_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    KEEP_SECRETS_FIELD_NUMBER: _builtins.int
     to_version: _builtins.int
     """0 stands for the last version that ran before the current one."""
     force: _builtins.bool
     """Also restore a version that never ran."""
+    keep_secrets: _builtins.bool
+    """Keep the present content of the secrets."""
     def __init__(
         self,
         *,
         to_version: _builtins.int = ...,
         force: _builtins.bool = ...,
+        keep_secrets: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "to_version", b"to_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep_secrets", b"keep_secrets", "to_version", b"to_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -140,8 +140,10 @@ def programs(cluster: Cluster) -> list[str]:
     return [task_id for agent in cluster.agents for task_id in agent.running()]
 
 
-async def roll_back(cluster: Cluster, to: int = 0, *, force: bool = False, request_id: str = "") -> ApplyStackResponse:
-    rollback = StackRollback(to_version=to, force=force)
+async def roll_back(
+    cluster: Cluster, to: int = 0, *, force: bool = False, keep_secrets: bool = False, request_id: str = ""
+) -> ApplyStackResponse:
+    rollback = StackRollback(to_version=to, force=force, keep_secrets=keep_secrets)
     request = ApplyStackRequest(spec=StackSpec(name="shop"), rollback=rollback, request_id=request_id)
     response = await cluster.manager.control._stacks.apply(request)
     await asyncio.sleep(15)

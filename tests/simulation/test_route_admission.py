@@ -311,28 +311,29 @@ async def test_a_certificate_must_be_usable(world: World) -> None:
 
 
 @simulated
-async def test_a_certificate_is_replaced_kept_and_restored(world: World) -> None:
-    """New content restarts nothing. The secret cannot be removed, and a rollback restores it unless it has expired."""
-    service, first = web("{host: a.test, certificate: pem}"), pem("a.test", to_s=300)
+async def test_a_certificate_is_replaced_and_kept(world: World) -> None:
+    """New content restarts nothing. The secret cannot be removed, and rollbacks keep it and undo the program."""
+    service, first = web("{host: a.test, certificate: pem}"), pem("a.test", to_s=600)
+    await world.deploy(key=first, web=service.replace("web:1", "web:0"))
+    await world.settle()
     await world.deploy(key=first, web=service)
     await world.settle()
     tasks = world.tasks()
     with pytest.raises(FailedPrecondition, match="used by service shop_web"):
         await world.call("Remove", control.RemoveRequest(kind=types.OBJECT_KIND_SECRET, reference="shop_pem"))
-    await world.deploy(key=(second := pem("a.test")), web=service)
+    await world.deploy(key=(second := pem("a.test", to_s=300)), web=service)
     await world.settle()
-    assert world.certificate() == second
-    await world.roll_back_stack()
+    assert (world.certificate(), world.tasks()) == (second, tasks)
+    assert not (await world.roll_back_stack()).warnings
     await world.settle()
-    assert (world.certificate(), world.tasks()) == (first, tasks)
-    await asyncio.sleep(300)
-    await world.deploy(key=first, web=service.replace("}]", "}, b.test]"))  # what runs is not checked again
+    assert (world.certificate(), world.spec().task.container.image) == (second, "web:0")
+    assert world.cluster.store.find(Secret, name="shop_pem")[0].spec.data.decode() == second
+    await world.deploy(key=(third := pem("a.test", to_s=100)), web=service)
     await world.settle()
-    await world.deploy(key=second, web=service.replace("web:1", "web:2"))
-    await world.settle()
-    assert "keeps its present certificate" in str((await world.roll_back_stack()).warnings)
-    await world.settle()
-    assert (world.certificate(), world.spec().task.container.image) == (second, "web:1")
+    assert "keeps its present certificate" in str((await world.roll_back()).warnings)
+    assert (world.certificate(), world.spec().task.container.image) == (third, "web:0")
+    await asyncio.sleep(100)
+    await world.deploy(key=third, web=service.replace("}]", "}, b.test]"))  # what runs is not checked again
 
 
 @simulated

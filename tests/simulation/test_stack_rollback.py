@@ -109,6 +109,34 @@ def test_a_half_new_stack_returns_with_its_secrets() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
+@pytest.mark.parametrize("keep", [False, True])
+@pytest.mark.parametrize("rotation", ["content", "name", "pruned"])
+def test_a_rotated_secret_is_named_or_kept(rotation: str, *, keep: bool) -> None:
+    """Also if it was rotated under a new name, or pruned since. A kept rotation does not use up the step."""
+
+    def release(version: str, content: bytes, name: str = "key") -> StackSpec:
+        spec = with_worker(shop(), version)
+        spec.secrets.add(data=content).annotations.name = name
+        spec.services[0].task.container.secrets.add(secret_name=name, file={"path": "key"})
+        return spec
+
+    async def scenario() -> None:
+        rotated = release("2", b"fresh", "key2" if rotation == "name" else "key")
+        async with deployed(release("1", b"leaked"), release("2", b"leaked"), rotated) as cluster:
+            if rotation == "pruned":
+                await cluster.deploy(shop())
+            response = await roll_back(cluster, 0 if keep and rotation != "pruned" else 1, keep_secrets=keep)
+            secret = cluster.store.get(Secret, cluster.web.spec.task.container.secrets[0].secret_id) or Secret()
+            assert (response.restored_version, secret.spec.data) == (1, b"fresh" if keep else b"leaked")
+            assert is_listed(secret)
+            assert ["older content of secret key " in text for text in response.warnings] == ([] if keep else [True])
+            if not keep:
+                assert not (await roll_back(cluster, 3)).warnings
+
+    run(scenario())
+
+
 def test_a_rollback_brings_back_what_was_pruned() -> None:
     """That includes a service, a network, and contents that were replaced before the prune."""
 

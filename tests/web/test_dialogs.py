@@ -98,6 +98,8 @@ def test_a_file_is_edited_deployed_and_rolled_back(shop: Playground, sign_in: Si
     expect(tab.role("table", "Changes")).to_contain_text("privileged")
     tab.role("button", "Roll back to version 1").click()
     check(tab, "orch stack rollback shop --to 1")
+    tab.role("checkbox", "Keep the present secrets").check()
+    check(tab, "orch stack rollback shop --to 1 --keep-secrets")
     tab.page.set_viewport_size({"width": 390, "height": 844})
     tab.page.emulate_media(color_scheme="dark")
     check(tab, "deploy.replicas")

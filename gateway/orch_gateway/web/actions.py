@@ -121,13 +121,13 @@ async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _
 
 
 async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
-    stacks, number = call.client.stacks, call.integer("version")
+    stacks, number, keep = call.client.stacks, call.integer("version"), call.flag("keepSecrets")
     versions = (target.item.current, *target.item.history)
     force = any(version.number == number and not version_has_run(version) for version in versions)
-    plan = await stacks.plan_rollback(target.name, to=number, force=force)
+    plan = await stacks.plan_rollback(target.name, to=number, force=force, keep_secrets=keep)
     number = plan.restored_version
-    command = ["stack", "rollback", target.name, "--to", str(number), *_flags(force=force)]
-    run = partial(stacks.rollback, target.name, to=number, force=force, if_version=target.version)
+    command = ["stack", "rollback", target.name, "--to", str(number), *_flags(keep_secrets=keep, force=force)]
+    run = partial(stacks.rollback, target.name, to=number, force=force, keep_secrets=keep, if_version=target.version)
     risks = [f"version {number} never ran"] if force else []
     return _Proposal(command, plan, run, risks + _risky(plan), {"version": number})
 
@@ -162,7 +162,7 @@ async def _remove_stack(call: Call, target: _Target) -> _Proposal:
 
 
 def _flags(**flags: bool) -> list[str]:
-    return [f"--{name}" for name, is_set in flags.items() if is_set]
+    return [f"--{name.replace('_', '-')}" for name, is_set in flags.items() if is_set]
 
 
 def _granted(grant: Grant) -> str:

@@ -137,21 +137,21 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tu
 def _check_certificate(
     reader: StoreReader, claim: Claim, before: Claims, what: str, request: RequestContext
 ) -> Iterator[str]:
-    """Checks a certificate that is new for its host. A rollback keeps the present one if the earlier one is useless."""
+    """Checks a certificate that is new for its host. A rollback keeps the present one."""
     route = claim.route
     present = before.certificates[route.host].route if route.host in before.certificates else Route()
-    # A reader's plan must not depend on the content of secrets.
-    if present.certificate_id == route.certificate_id or current_call().caller.user_role is UserRole.READ:
+    if present.certificate_id == route.certificate_id:
         return
+    if request.is_rollback and present.certificate_id:
+        route.certificate, route.certificate_id = present.certificate, present.certificate_id
+        yield f"{route.host} keeps its present certificate"
+        return
+    if current_call().caller.user_role is UserRole.READ:
+        return  # a reader's plan must not depend on the content of secrets
     secret = request.new_secrets.get(route.certificate_id) or reader.get(Secret, route.certificate_id) or Secret()
-    if not (problem := _certificate_problem(secret.spec.data, route.host, request.now_ms)):
-        return
-    reason = f"secret {route.certificate} {problem}"
-    if not (request.is_rollback and present.certificate_id):
+    if problem := _certificate_problem(secret.spec.data, route.host, request.now_ms):
         advice = f"give it a valid chain for {route.host} and its key, for example: cat fullchain.pem privkey.pem"
-        raise InvalidArgument(what, f"service {claim.service}: {reason}", advice)
-    route.certificate, route.certificate_id = present.certificate, present.certificate_id
-    yield f"{route.host} keeps its present certificate: in that version, {reason}"
+        raise InvalidArgument(what, f"service {claim.service}: secret {route.certificate} {problem}", advice)
 
 
 def _certificate_problem(data: bytes, host: str, now_ms: int) -> str:

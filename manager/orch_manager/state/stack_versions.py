@@ -18,12 +18,22 @@ _UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED,
 def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> StackVersion | None:
     """Returns the last version that ran before `current`, or None. `earlier` has the newest first.
 
-    Scaling and label changes do not use up the step: unless `current` has failed, versions of the same release are
-    skipped if another one ran.
+    Scaling, labels and renewed certificates do not use up the step: unless `current` has failed, versions of the same
+    release are skipped if another one ran.
     """
     ran = _proven(earlier, current)
     is_any = current.outcome in _UNSUCCESSFUL
-    return next((each for each in ran if is_any or not is_same_release(each, current)), next(iter(ran), None))
+    present = _without_renewals(current)
+    others = (each for each in ran if is_any or not is_same_release(_without_renewals(each), present))
+    return next(others, next(iter(ran), None))
+
+
+def _without_renewals(version: StackVersion) -> StackVersion:
+    """Returns a copy whose routes say only whether they have a certificate of their own."""
+    plain = StackVersion(spec=version.spec)
+    for route in (route for spec in plain.spec.services for route in spec.endpoint.routes if route.certificate_id):
+        route.certificate = route.certificate_id = "own"
+    return plain
 
 
 def last_that_ran(stack: Stack, new: StackVersion | None = None) -> StackVersion | None:

@@ -122,11 +122,12 @@ function Question({ onClose, onDone, ...request }) {
   const { action, name } = request;
   const { idleReplicas, desired = 1 } = named(services, name) ?? {};
   const [replicas, setReplicas] = useState(idleReplicas || desired);
+  const [keepSecrets, setKeepSecrets] = useState(false);
   const [round, setRound] = useState(0);
   const [accepted, setAccepted] = useState("[]");
   const [typed, setTyped] = useState("");
   const { outcome, act, reset } = useAct({ title: `${ACTIONS[action].ask} ${name}`, onDone, onClose });
-  const args = { ...request, replicas, round };
+  const args = { ...request, replicas, keepSecrets, round };
   const { data: plan, error } = useCall("preview", replicas === "" ? null : args);
   const risks = JSON.stringify(plan?.risks ?? []);
   const isAccepted = risks === "[]" || accepted === risks;
@@ -146,6 +147,10 @@ function Question({ onClose, onDone, ...request }) {
   return html`<${Dialog} title=${title} class="action" onClose=${onClose}><form onsubmit=${submit}>
     <fieldset disabled=${isSent}>
       ${action === "scale" && html`<${Stepper} value=${replicas} onChange=${setReplicas} />`}
+      ${action === "rollback-stack" && html`<label class="check">
+        <input type="checkbox" checked=${keepSecrets} onchange=${(event) => setKeepSecrets(event.target.checked)} />
+        Keep the present secrets
+      </label>`}
       <div class="preview" aria-live="polite">
         ${error ? html`<${Failure} error=${error} />`
           : plan ? html`<${Preview} action=${action} name=${name} plan=${plan} />`

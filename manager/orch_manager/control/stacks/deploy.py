@@ -19,6 +19,7 @@ from orch_manager.control.stacks.changes import field_changes, route_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins, pins_of
+from orch_manager.control.stacks.kept_secrets import older_secret_warnings
 from orch_manager.control.stacks.parts import Deployment, StackParts
 from orch_manager.control.stacks.route_ports import set_route_ports
 from orch_manager.control.stacks.snapshots import snapshot
@@ -116,6 +117,8 @@ class DeploymentPlanner:
             NotFound: an external object does not exist.
         """
         self._parts.deploy()
+        if self._restored is not None:
+            self._result.warnings += older_secret_warnings(self._reader, self._result.stack_id, self._restored)
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
         self._result.warnings += admit_services(
             self._reader, writes, self._what, self._context(), self._parts.new_networks

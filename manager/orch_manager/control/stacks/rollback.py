@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from orch_manager.control.stacks.changes import field_changes, route_changes
+from orch_manager.control.stacks.kept_secrets import as_restored
 from orch_manager.control.stacks.snapshots import content_ids, snapshot
 from orch_manager.state import task_states
 from orch_manager.state.stack_versions import rollback_target
@@ -20,7 +21,7 @@ from orch_rpc.errors import FailedPrecondition, NotFound
 
 
 def version_to_restore(reader: StoreReader, request: ApplyStackRequest, what: str) -> StackVersion:
-    """Returns the version that a rollback asks for.
+    """Returns the version that a rollback asks for, with the secrets and certificates that it keeps.
 
     Raises:
         NotFound: the stack or the version does not exist.
@@ -36,11 +37,11 @@ def version_to_restore(reader: StoreReader, request: ApplyStackRequest, what: st
             outcome = enum_word(ReleaseOutcome, version.outcome).replace("_", " ")
             why = f"version {version.number} never ran ({outcome if version.spec.services else 'no services'})"
             raise FailedPrecondition(what, why, f"choose another from `{history}`, or add --force")
-        return version
+        return as_restored(reader, stack.id, version, keep_secrets=wanted.keep_secrets)
     if _is_rolled_back(stack):
         why = f"it has been rolled back to version {current.restored_version} already"
         raise FailedPrecondition(what, why, f"choose a version from `{history}`, and name it with --to")
-    if (target := _default_target(reader, stack)) is None:
+    if (target := _default_target(reader, stack, keep_secrets=wanted.keep_secrets)) is None:
         raise FailedPrecondition(what, "no earlier version of it ran", f"`{history}` lists the versions")
     return target
 
@@ -65,14 +66,15 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
     return DiffStackResponse(from_version=old.number, to_version=new.number, changes=changes)
 
 
-def _default_target(reader: StoreReader, stack: Stack) -> StackVersion | None:
+def _default_target(reader: StoreReader, stack: Stack, *, keep_secrets: bool = False) -> StackVersion | None:
     """Prefers a version that ran the services that have replicas now: `orch service scale` makes no version."""
     scaled = StackVersion(spec=stack.current.spec, outcome=stack.current.outcome)
     modes = {item.spec.annotations.name: item.spec.mode for item in reader.find(Service, stack_id=stack.id)}
     for spec in scaled.spec.services:
         if spec.annotations.name in modes:
             spec.mode.CopyFrom(modes[spec.annotations.name])
-    return rollback_target(scaled, stack.history) or rollback_target(stack.current, stack.history)
+    history = [as_restored(reader, stack.id, version, keep_secrets=keep_secrets) for version in stack.history]
+    return rollback_target(scaled, history) or rollback_target(stack.current, history)
 
 
 def _is_rolled_back(stack: Stack) -> bool:

@@ -25,7 +25,7 @@ def snapshot(reader: StoreReader, stack_id: str, name: str) -> StackVersion:
     for kind in _KINDS:
         for item in sorted(filter(is_declared, reader.find(kind, stack_id=stack_id)), key=name_of):
             _add(reader, version, item)
-    _list_externals(version.spec)
+    list_externals(version.spec)
     return version
 
 
@@ -40,7 +40,7 @@ def amend(reader: StoreReader, version: StackVersion, item: Part, *, is_removed:
     if not is_removed:
         _add(reader, version, item)
         entries.sort(key=lambda entry: entry.annotations.name)
-    _list_externals(version.spec)
+    list_externals(version.spec)
 
 
 def content_ids(version: StackVersion, kind: Any) -> Any:
@@ -86,7 +86,8 @@ def _add(reader: StoreReader, version: StackVersion, item: Part) -> None:
         content_ids(version, type(item))[name_of(item)] = item.id
 
 
-def _list_externals(spec: StackSpec) -> None:
+def list_externals(spec: StackSpec) -> None:
+    """Declares as external whatever the services of a stack use, and the stack does not have."""
     tasks = [service.task for service in spec.services]
     used = {
         "networks": {network.target for task in tasks for network in task.networks},
