@@ -170,10 +170,10 @@ class Services(Objects[Service]):
         return follow_progress(self._connection, "the rebalance", filters, goal, timeout_s=timeout_s)
 
     async def plan(
-        self, reference: str, action: Literal["restart", "rollback", "resume", "promote"]
+        self, reference: str, action: Literal["restart", "rollback", "resume", "promote"], *, force: bool = False
     ) -> PlanStackResponse:
         """Returns what one of these methods would change and where new tasks would run. It has the same errors."""
-        request = UpdateRequest(id=reference)
+        request = UpdateRequest(id=reference, force=force)
         setattr(request, action, True)
         return await self._plan(request, reference, APPLY_TIMEOUT_S)
 
@@ -214,13 +214,17 @@ class Services(Objects[Service]):
         """Continues an update or rollback that `pause` or a failure has paused. The errors are those of `pause`."""
         return await self._act(service, UpdateRequest(resume=True))
 
-    async def promote(self, service: str | Service) -> WriteResult[Service]:
-        """Lets an update go on past its canaries, even if they have failed. `service` is as in `rollback`.
+    async def promote(self, service: str | Service, *, force: bool = False) -> WriteResult[Service]:
+        """Lets an update go on past its canaries.
+
+        Args:
+            service: as in `rollback`.
+            force: also promote canaries that are failing. Requests then no longer fail the update.
 
         Raises:
-            FailedPrecondition: it has no canaries.
+            FailedPrecondition: it has no canaries, or they are failing.
         """
-        return await self._act(service, UpdateRequest(promote=True))
+        return await self._act(service, UpdateRequest(promote=True, force=force))
 
     async def restart(self, service: str | Service) -> WriteResult[Service]:
         """Replaces all tasks of a service in a rolling update. `service` is as in `rollback`."""

@@ -1433,7 +1433,9 @@ class UpdateRequest(_message.Message):
     restart: _builtins.bool
     """Services only: replace all tasks in a rolling update without changing the spec. Leave `spec` unset."""
     force: _builtins.bool
-    """Nodes: drain even if data in local volumes would be left behind. Services: allow reverting a rollback."""
+    """Nodes: drain even if data in local volumes would be left behind.
+    Services: allow reverting a rollback, or promoting a failing canary.
+    """
     pause: _builtins.bool
     """Services only: pause or resume the current update or rollback. Leave `spec` unset."""
     resume: _builtins.bool

@@ -203,6 +203,8 @@ class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType
     """A task has failed, and the restart policy allows no other."""
     CAUSE_OVERDUE: _Cause.ValueType  # 6
     """A task has missed the progress deadline."""
+    CAUSE_FAILING_REQUESTS: _Cause.ValueType  # 7
+    """The new version fails clearly more requests than the stable one. Trial.figures has the counts."""
 
 class Cause(_Cause, metaclass=_CauseEnumTypeWrapper):
     """Why a change to a service has failed, or what holds it up."""
@@ -219,6 +221,8 @@ CAUSE_NOT_RESTARTED: Cause.ValueType  # 5
 """A task has failed, and the restart policy allows no other."""
 CAUSE_OVERDUE: Cause.ValueType  # 6
 """A task has missed the progress deadline."""
+CAUSE_FAILING_REQUESTS: Cause.ValueType  # 7
+"""The new version fails clearly more requests than the stable one. Trial.figures has the counts."""
 Global___Cause: _TypeAlias = Cause  # noqa: Y015
 
 class _CertificateSource:
@@ -1688,6 +1692,7 @@ class Trial(_message.Message):
     EXCUSED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
+    FIGURES_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     """When the change was made. 0 for a new service."""
     excused_until_unix_ms: _builtins.int
@@ -1695,6 +1700,10 @@ class Trial(_message.Message):
     cause: Global___Cause.ValueType
     task_id: _builtins.str
     """The task that first showed the cause. It may have left the history."""
+    @_builtins.property
+    def figures(self) -> Global___RequestFigures:
+        """With CAUSE_FAILING_REQUESTS, and after the automatic rollback that it has caused."""
+
     def __init__(
         self,
         *,
@@ -1702,14 +1711,45 @@ class Trial(_message.Message):
         excused_until_unix_ms: _builtins.int = ...,
         cause: Global___Cause.ValueType = ...,
         task_id: _builtins.str = ...,
+        figures: Global___RequestFigures | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Trial: _TypeAlias = Trial  # noqa: Y015
+
+@_typing.final
+class RequestFigures(_message.Message):
+    """The requests to routes that have failed a new version, and those of the stable version that they were compared with."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    STABLE_REQUESTS_FIELD_NUMBER: _builtins.int
+    STABLE_ERRORS_FIELD_NUMBER: _builtins.int
+    requests: _builtins.int
+    errors: _builtins.int
+    stable_requests: _builtins.int
+    stable_errors: _builtins.int
+    def __init__(
+        self,
+        *,
+        requests: _builtins.int = ...,
+        errors: _builtins.int = ...,
+        stable_requests: _builtins.int = ...,
+        stable_errors: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "requests", b"requests", "stable_errors", b"stable_errors", "stable_requests", b"stable_requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestFigures: _TypeAlias = RequestFigures  # noqa: Y015
 
 @_typing.final
 class StackVersion(_message.Message):

@@ -1116,18 +1116,22 @@ class CanaryConfig(_message.Message):
 
     REPLICAS_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
+    PROMOTE_AFTER_MS_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     traffic: _builtins.float
     """Their share of the requests to the service's routes, from 0 to 1. If absent, every task gets the same share."""
+    promote_after_ms: _builtins.int
+    """Canaries that have done well for this long are promoted. With 0, only a user promotes them."""
     def __init__(
         self,
         *,
         replicas: _builtins.int = ...,
         traffic: _builtins.float | None = ...,
+        promote_after_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_traffic", b"_traffic", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_traffic", b"_traffic", "replicas", b"replicas", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_traffic", b"_traffic", "promote_after_ms", b"promote_after_ms", "replicas", b"replicas", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__traffic: _TypeAlias = _typing.Literal["traffic"]  # noqa: Y015
     _WhichOneofArgType__traffic: _TypeAlias = _typing.Literal["_traffic", b"_traffic"]  # noqa: Y015

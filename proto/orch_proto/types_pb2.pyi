@@ -363,6 +363,8 @@ class _CanaryStageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CanarySta
     CANARY_STAGE_WAITING: _CanaryStage.ValueType  # 2
     CANARY_STAGE_WITHDRAWN: _CanaryStage.ValueType  # 3
     """The service is returning to the version before its canaries, which get no more requests."""
+    CANARY_STAGE_FORCED: _CanaryStage.ValueType  # 4
+    """Failing canaries were promoted by force. Requests no longer fail this update."""
 
 class CanaryStage(_CanaryStage, metaclass=_CanaryStageEnumTypeWrapper): ...
 
@@ -372,6 +374,8 @@ CANARY_STAGE_STARTING: CanaryStage.ValueType  # 1
 CANARY_STAGE_WAITING: CanaryStage.ValueType  # 2
 CANARY_STAGE_WITHDRAWN: CanaryStage.ValueType  # 3
 """The service is returning to the version before its canaries, which get no more requests."""
+CANARY_STAGE_FORCED: CanaryStage.ValueType  # 4
+"""Failing canaries were promoted by force. Requests no longer fail this update."""
 Global___CanaryStage: _TypeAlias = CanaryStage  # noqa: Y015
 
 class _PortProtocol:

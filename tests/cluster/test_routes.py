@@ -24,7 +24,7 @@ from cluster.route_lab import Lab, service
 from cluster.web_clients import Connection, Site, open_websocket, posting
 from network.netlab import tool
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import TASK_STATE_RUNNING
+from orch_proto.types_pb2 import TASK_STATE_RUNNING, UPDATE_STATE_ROLLBACK_COMPLETED
 
 FORGED = {"X-Forwarded-For": "203.0.113.9", "X-Real-IP": "203.0.113.9", "Forwarded": "for=203.0.113.9"}
 
@@ -191,10 +191,33 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
 
     compared = f"{counts[500]} (100.0%)"
     wait_for(lambda: compared in lab.playground.orch("service", "ps", "canary_web").stderr, "the canary's errors")
-    assert compared in lab.playground.orch("status", "canary").stdout
+    assert "has a canary that fails requests" in lab.playground.orch("status", "canary", ok=False).stdout
+    for kind, name in (("service", "canary_web"), ("stack", "canary")):
+        assert f"orch {kind} promote --force {name}" in lab.playground.orch(kind, "promote", name, ok=False).stderr
 
     lab.playground.orch("service", "rollback", "canary_web")
     assert {site.post().status for site in sites * 20} == {200}
+
+
+@pytest.mark.promise
+def test_a_healthy_release_that_answers_500_is_rolled_back(lab: Lab) -> None:
+    """The leader does that within 30 s, and no client is attached."""
+    web = service("judged.example.com", order="start-first")
+    web["deploy"]["rollback_config"] = {"order": "start-first", "monitor": "500ms"}
+    lab.deploy("judged", web=web)
+    sites = lab.sites("judged.example.com")
+    web["deploy"]["update_config"] |= {"monitor": "20s", "failure_action": "rollback"}
+    web["environment"] = {"VERSION": "2", "STATUS": "500"}
+
+    def is_rolled_back() -> bool:
+        return lab.playground.services()["judged_web"].update_status.state == UPDATE_STATE_ROLLBACK_COMPLETED
+
+    with posting(sites, pause_s=0.1) as tally:
+        tally.wait_for_more(20)
+        lab.deploy("judged", "--detach", web=web)
+        wait_for(is_rolled_back, "the end of the rollback", 30)
+    assert {site.post().status for site in sites * 5} == {200}
+    assert "requests, and the stable version" in lab.playground.orch("status", "judged", ok=False).stdout
 
 
 @pytest.mark.promise

@@ -77,7 +77,7 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
     changes = [
         {"action": action, "name": name, "replicas": 3}
         for name in services
-        for action in ("scale", "restart", "rollback-service", "pause", "resume", "promote-canary")
+        for action in ("scale", "restart", "rollback-service", "pause", "resume", "promote-canary", "force-canary")
     ]
     changes += [
         {"action": action, "name": name, "version": 1}

@@ -19,7 +19,7 @@ from orch_cli.output.services import SERVICE_FILTERS, SERVICES, note_idle, servi
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_model.job_runs import active_run
-from orch_model.services.canary import awaits_promotion, has_canary
+from orch_model.services.canary import awaits_promotion, has_canary, promotion_refusal
 from orch_model.services.modes import desired_tasks, is_scheduled
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
@@ -169,18 +169,28 @@ async def _run_resume(arguments: argparse.Namespace) -> int:
 # ---- promote -----------------------------------------------------------------------------------------
 
 
+def _configure_promote(parser: argparse.ArgumentParser) -> None:
+    _configure_references(parser)
+    _add_promote_options(parser)
+
+
 def _configure_promote_stack(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
+    _add_promote_options(parser)
+
+
+def _add_promote_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--force", action="store_true", help="also promote a canary that is failing")
     add_wait_options(parser)
 
 
 async def _promote(
-    cluster: orch.Client, waiter: Waiter, references: Sequence[str], dependants: Sequence[Service] = ()
+    cluster: orch.Client, waiter: Waiter, references: Sequence[str], dependants: Sequence[Service] = (), *, force: bool
 ) -> int:
     services: list[Service] = []
 
     async def promote(reference: str) -> None:
-        services.append((await cluster.services.promote(reference)).value)
+        services.append((await cluster.services.promote(reference, force=force)).value)
         print(f"{services[-1].spec.annotations.name}: canary promoted", flush=True)
 
     failed = await for_each(references, promote)
@@ -191,7 +201,7 @@ async def _promote(
 async def _run_promote(arguments: argparse.Namespace) -> int:
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
-        return await _promote(cluster, waiter, arguments.references)
+        return await _promote(cluster, waiter, arguments.references, force=arguments.force)
 
 
 async def _run_promote_stack(arguments: argparse.Namespace) -> int:
@@ -199,10 +209,17 @@ async def _run_promote_stack(arguments: argparse.Namespace) -> int:
     async with connect(arguments, waiter.on_notice) as cluster:
         stack = await cluster.stacks.get(name)
         services = await cluster.services.list(stack=stack.annotations.name)
-        if not (canaries := [service.id for service in services if awaits_promotion(service)]):
+        failing = next(filter(promotion_refusal, services), None)
+        if failing and not arguments.force:  # before any other canary is promoted
+            why = f"{failing.spec.annotations.name}: {promotion_refusal(failing)}"
+            advice = f"return with `orch stack rollback {name}`, or go on with `orch stack promote --force {name}`"
+            raise CliError(f"cannot promote stack {name}", why, advice)
+        canaries = [service.id for service in services if awaits_promotion(service) or promotion_refusal(service)]
+        if not canaries:
             why = "none of its services has a canary that awaits promotion"
             raise CliError(f"cannot promote stack {name}", why, f"`orch stack services {name}` shows their state")
-        return await _promote(cluster, waiter, canaries, [service for service in services if service.waits_for])
+        dependants = [service for service in services if service.waits_for]
+        return await _promote(cluster, waiter, canaries, dependants, force=arguments.force)
 
 
 # ---- rm ----------------------------------------------------------------------------------------------
@@ -237,6 +254,6 @@ ROLLBACK: Final = CommandHandler(_configure_change, partial(_change, rollback=Tr
 RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
 PAUSE: Final = CommandHandler(_configure_references, _run_pause)
 RESUME: Final = CommandHandler(_configure_change, _run_resume)
-PROMOTE: Final = CommandHandler(_configure_change, _run_promote)
+PROMOTE: Final = CommandHandler(_configure_promote, _run_promote)
 PROMOTE_STACK: Final = CommandHandler(_configure_promote_stack, _run_promote_stack)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -18,7 +18,7 @@ from orch_cli.output.objects import add_json_option
 from orch_cli.output.routes import canary_table
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
-from orch_model.services.canary import awaits_promotion, next_steps
+from orch_model.services.canary import awaits_promotion, next_steps, promotion_refusal
 from orch_model.status.problem import duration
 from orch_proto.control_pb2 import EventLevel
 from orch_support.clock import now_unix_ms
@@ -44,7 +44,8 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             tables = {
                 each.spec.annotations.name: [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, each)
                 for each in snapshot.services.values()
-                if awaits_promotion(each) and arguments.stack in ("", snapshot.stack_name(each))
+                if awaits_promotion(each) and not promotion_refusal(each)
+                if arguments.stack in ("", snapshot.stack_name(each))
             }
     except orch.OrchError as error:
         if arguments.format == "json":

@@ -7,6 +7,11 @@ from collections.abc import Iterator
 import orch
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, format_error, note, warn
 from orch_cli.output.listing import table_lines
+from orch_model.bounds.kinds import as_duration
+from orch_model.ingress.rules import routes_to_tasks
+from orch_model.services.canary import promotion_refusal
+from orch_model.services.releases import compared_versions
+from orch_proto import defaults
 from orch_proto.defaults import HTTP_PORT, HTTPS_PORT
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, Service
 
@@ -57,14 +62,25 @@ def explain_routes(report: orch.RouteReport) -> int:
 
 
 async def canary_table(cluster: orch.Client, service: Service) -> list[str]:
-    """Returns the requests and errors of a service's canary beside those of its stable version, if it has routes."""
+    """Returns the requests and errors of a service's canary beside those of its stable version, and its schedule."""
     if not service.spec.endpoint.routes:
-        return []
+        return _promotion_lines(service)
     routes = await cluster.routes.traffic(service.id)
     rows = []
-    for name, version in (("canary", service.spec_version), ("stable", service.previous_spec_version)):
+    for name, version in zip(("canary", "stable"), compared_versions(service), strict=True):
         counts = [route.versions[version] for route in routes if version in route.versions]
         requests, errors = sum(each.requests for each in counts), sum(each.errors for each in counts)
         rate = sum(each.requests_per_second for each in counts)
         rows.append([name, str(requests), f"{rate:.1f}", f"{errors} ({errors / max(1, requests):.1%})"])
-    return [*table_lines(["VERSION", "REQUESTS", "PER SECOND", "ERRORS"], rows)]
+    return [*table_lines(["VERSION", "REQUESTS", "PER SECOND", "ERRORS"], rows), *_promotion_lines(service)]
+
+
+def _promotion_lines(service: Service) -> list[str]:
+    after_ms = service.spec.canary.promote_after_ms
+    if not after_ms or promotion_refusal(service):
+        return []
+    line = f"It is promoted once it has run for {as_duration(after_ms)}"
+    if routes_to_tasks(service.spec):
+        line += f" and has had {defaults.PROMOTION_REQUESTS} requests"
+        line += f", with at most {defaults.EVIDENCE_MARGIN_PERCENT}% errors"
+    return [f"{line}."]

@@ -19,7 +19,10 @@ EXTENSION_FLAGS: Final = (
     ServiceFlag("--route", "routes", _ROUTES, "a host to serve over HTTPS"),
     ServiceFlag("--idle-after", "idle_after", FlagType("DURATION"), "scale to zero without requests (0: never)"),
     ServiceFlag(
-        "--canary", "canary", FlagType("REPLICAS[,traffic=10%]"), "stop updates after this many tasks (0: never)"
+        "--canary",
+        "canary",
+        FlagType("REPLICAS[,traffic=10%][,promote_after=10m]"),
+        "stop updates after this many tasks (0: never)",
     ),
     ServiceFlag("--health-http", "healthcheck", FlagType("[PORT]/PATH", "http={}".format), "HTTP health check, or off"),
     ServiceFlag("--health-tcp", "healthcheck", FlagType("PORT", "tcp={}".format), "TCP health check, or off"),

@@ -10,7 +10,7 @@ from typing import Final
 from orch._convergence.evaluation import NONE_DOWN, ServiceConvergence, ServiceProgress, evaluate_services, short_name
 from orch._convergence.pods import apply_pods
 from orch_model.services.modes import is_job, is_scheduled
-from orch_model.services.releases import ROLLBACK_STATES
+from orch_model.services.releases import ROLLBACK_STATES, request_failure
 from orch_model.services.restart import was_lost
 from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_stopping
@@ -141,6 +141,8 @@ def _as_undecided(progress: ServiceProgress, evidence: Evidence) -> ServiceProgr
 
 def _as_failure(progress: ServiceProgress, verdict: Verdict, evidence: Evidence) -> ServiceProgress:
     failed = replace(progress, verdict=ServiceConvergence.FAILED)
+    if verdict.cause == objects.CAUSE_FAILING_REQUESTS:
+        return replace(failed, reason=request_failure(evidence.service))
     if verdict.cause == objects.CAUSE_CRASH_LOOP:
         # A long crash loop pushes the verdict's task out of the history.
         named = [task for task in evidence.tasks if task.id == verdict.task_id]

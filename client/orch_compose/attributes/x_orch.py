@@ -30,6 +30,7 @@ SCHEDULE: Final[Table] = {
 CANARY: Final[Table] = {
     "replicas": supported(note="how many tasks get the new version first; default: 1"),
     "traffic": supported(note="their share of the requests to routes, such as 10%; default: the same for every task"),
+    "promote_after": supported(note="promotes canaries that have done well for this long; default: only by hand"),
 }
 HTTP_CHECK: Final[Table] = {
     "port": supported(note="default: the only one in `expose`, `ports`, the routes or the image"),

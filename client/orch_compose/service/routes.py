@@ -64,7 +64,11 @@ def read_canary(extension: MappingView) -> CanaryConfig | None:
     if not extension.has("canary"):
         return None
     view = extension.view("canary")
-    return CanaryConfig(replicas=view.integer("replicas", 1) or 1, traffic=view.parsed("traffic", parse_share))
+    return CanaryConfig(
+        replicas=view.integer("replicas", 1) or 1,
+        traffic=view.parsed("traffic", parse_share),
+        promote_after_ms=view.duration_ms("promote_after") or 0,
+    )
 
 
 def read_labels(service: MappingView, spec: ServiceSpec) -> None:

@@ -47,15 +47,16 @@ def set_from_text(spec: ServiceSpec, setting: str, text: str) -> None:
     elif setting == "healthcheck":
         set_port_check(spec.task.container.healthcheck, text)
     elif setting == "idle_after":
-        spec.idle_after_ms = 0 if text in _OFF else min(parse_duration_ms(text), 2**63 - 1)
+        spec.idle_after_ms = _duration_ms(text)
     elif text in _OFF:
         spec.ClearField("canary" if setting == "canary" else "autoscale")
     elif setting == "autoscale":
         spec.autoscale.CopyFrom(parse_autoscale(dict(_pairs(text, "max", AUTOSCALE_KEYS))))
     else:
-        values = dict(_pairs(text, "replicas", ("replicas", "traffic")))
+        values = dict(_pairs(text, "replicas", ("replicas", "traffic", "promote_after")))
         traffic = parse_share(values["traffic"]) if "traffic" in values else None
         spec.canary.CopyFrom(CanaryConfig(replicas=_number(values.get("replicas", "1"), "replicas"), traffic=traffic))
+        spec.canary.promote_after_ms = _duration_ms(values.get("promote_after", ""))
 
 
 def parse_routes(text: str) -> list[Route]:
@@ -94,6 +95,10 @@ def _pairs(text: str, default_key: str, keys: Collection[str]) -> Iterator[tuple
         if key not in keys:
             raise ValueError(f"{key!r} is unknown; the keys are {', '.join(keys)}")
         yield key, value
+
+
+def _duration_ms(text: str) -> int:
+    return 0 if text in _OFF else min(parse_duration_ms(text), 2**63 - 1)
 
 
 def _number(text: str, key: str) -> int:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from orch_model.services.modes import is_global
+from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 
 PROMOTION_WAIT: Final = "waits for the canary of "
@@ -22,6 +23,17 @@ def awaits_promotion(service: Service) -> bool:
     """Returns whether the canaries of a service have started, and nothing has paused their update."""
     status = service.update_status
     return status.canary == types.CANARY_STAGE_WAITING and status.state == types.UPDATE_STATE_UPDATING
+
+
+def promotion_refusal(service: Service) -> str:
+    """Returns why the canaries of a service can only be promoted by force. Empty if they are well, or it has none."""
+    if not has_canary(service):
+        return ""
+    if fails_requests(service):
+        return request_failure(service)
+    if is_paused_by_failure(service):
+        return service.update_status.message
+    return "a canary has failed" if service.outcome == RELEASE_OUTCOME_FAILED else ""
 
 
 def is_canary(task: Task, service: Service) -> bool:

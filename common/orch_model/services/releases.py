@@ -6,7 +6,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from orch_model.services.modes import desired_tasks
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Stack, StackVersion
+from orch_proto.objects_pb2 import (
+    CAUSE_FAILING_REQUESTS,
+    RELEASE_OUTCOME_MONITORED,
+    RELEASE_OUTCOME_SUCCEEDED,
+    Service,
+    Stack,
+    StackVersion,
+)
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateConfig, UpdateState
 
@@ -40,6 +47,33 @@ def spec_has_run(service: Service) -> bool:
 def can_roll_back(service: Service) -> bool:
     """Returns whether a service has a previous spec that a rollback may restore."""
     return service.HasField("previous_spec") and not service.previous_never_ran
+
+
+def compared_versions(service: Service) -> tuple[int, int]:
+    """Returns the numbers of the candidate and of the stable version, as tasks and reports of requests have them."""
+    return service.spec_version, service.previous_spec_version
+
+
+def has_candidate(service: Service) -> bool:
+    """Returns whether an unfinished update tries a new version in place of one that has run."""
+    is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
+    return is_updating and can_roll_back(service) and not (service.has_run or service.pending_delete)
+
+
+def fails_requests(service: Service) -> bool:
+    """Returns whether the leader has failed the current version for its answers to requests."""
+    return service.trial.cause == CAUSE_FAILING_REQUESTS
+
+
+def request_failure(service: Service) -> str:
+    """Describes the requests that have failed the last update, also after its rollback. Empty if there are none."""
+    if not service.trial.HasField("figures"):
+        return ""
+    figures = service.trial.figures
+    return (
+        f"the new version failed {figures.errors} of {figures.requests} requests, "
+        f"and the stable version {figures.stable_errors} of {figures.stable_requests}"
+    )
 
 
 def version_has_run(version: StackVersion) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,7 +25,7 @@ from orch_model.services.modes import (
     progress_deadline_ms,
     slot_of,
 )
-from orch_model.services.releases import PAUSED, ROLLING, effective_config
+from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests
 from orch_model.services.slots import has_finished_its_work, is_current, is_unplaced, not_restarted
 from orch_model.services.task_counts import is_up_to_date
 from orch_proto import defaults
@@ -90,6 +91,16 @@ def start_trial(service: Service, now_ms: int) -> None:
     service.trial.CopyFrom(objects.Trial(since_unix_ms=now_ms))
 
 
+def start_trial_of_count(service: Service, now_ms: int) -> None:
+    """Works like `start_trial` for another number of replicas, which does not undo what requests have shown."""
+    if fails_requests(service):
+        return
+    figures = deepcopy(service.trial.figures)
+    start_trial(service, now_ms)
+    if figures.requests:
+        service.trial.figures.CopyFrom(figures)
+
+
 def judge(evidence: Evidence) -> Verdict:
     """Returns the verdict on a service. A failure stands until the service works, or a new trial starts."""
     service = evidence.service
@@ -97,9 +108,18 @@ def judge(evidence: Evidence) -> Verdict:
     if is_scheduled(service):  # its runs have outcomes of their own
         return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
     if service.update_status.state in PAUSED:
-        return Verdict(objects.RELEASE_OUTCOME_PAUSED)
+        return Verdict(
+            objects.RELEASE_OUTCOME_PAUSED, service.trial.cause if fails_requests(service) else objects.CAUSE_NONE
+        )
+    if fails_requests(service):  # healthy tasks do not disprove that
+        return Verdict(objects.RELEASE_OUTCOME_FAILED, service.trial.cause)
     if service.waits_for or desired is None:
         return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
+    return _judge_slots(evidence, desired)
+
+
+def _judge_slots(evidence: Evidence, desired: int) -> Verdict:
+    service = evidence.service
     proven, unproven = _job_slots(evidence) if is_job(service) else _service_slots(evidence)
     proven += evidence.proven_slots
     failed = sum(slot.cause in _FAILURES for slot in unproven)

@@ -9,8 +9,9 @@ from typing import Final
 
 from orch_model.bounds.kinds import as_cpus, as_size
 from orch_model.events import failure_text
+from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import can_roll_back
+from orch_model.services.releases import can_roll_back, request_failure
 from orch_model.status.problem import Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
@@ -241,9 +242,21 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     )
 
 
+def failing_requests(service: Service) -> Finding:
+    """Describes a new version that has failed for its answers, and has not been rolled back."""
+    return Finding(
+        "update",
+        "has a canary that fails requests" if has_canary(service) else "has a new version that fails requests",
+        request_failure(service),
+        "Roll back, or deploy a corrected version.",
+        f"orch service rollback {_name(service)}",
+        since_unix_ms=service.update_status.started_at_unix_ms,
+    )
+
+
 def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Finding:
     """Describes an automatic rollback. `failed` is a task of the abandoned version."""
-    cause = "the new version did not come up"
+    cause = request_failure(service) or "the new version did not come up"
     if failed:
         cause += f": {failure(snapshot, service, failed, 1).cause}"
     return Finding(

@@ -14,6 +14,7 @@ from orch_model.services.constraints import constraints_of
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.pods import partner_of
+from orch_model.services.releases import fails_requests
 from orch_model.services.restart import uptime_ms
 from orch_model.services.runs import should_run
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
@@ -318,6 +319,8 @@ class _Check:
 
     def _check_update(self, caused_by: str) -> Finding | None:
         service, status = self.service, self.service.update_status
+        if fails_requests(service):
+            return findings.failing_requests(service)
         if status.state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED):
             return findings.paused_update(service, caused_by)
         is_rollback = status.state in (types.UPDATE_STATE_ROLLBACK_STARTED, types.UPDATE_STATE_ROLLBACK_COMPLETED)

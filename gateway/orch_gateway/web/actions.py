@@ -103,6 +103,13 @@ async def _update(
     return _Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
 
 
+async def _force_canary(call: Call, target: _Target) -> _Proposal:
+    services = call.client.services
+    plan = await services.plan(target.name, "promote", force=True)
+    command = ["service", "promote", "--force", target.name]
+    return _Proposal(command, plan, partial(services.promote, target.item, force=True))
+
+
 async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _Target) -> _Proposal:
     nodes, spec = call.client.nodes, specs.NodeSpec()
     spec.CopyFrom(target.spec)
@@ -186,6 +193,7 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[_Target]], Callabl
     "pause": (_service, partial(_update, "pause")),
     "resume": (_service, partial(_update, "resume")),
     "promote-canary": (_service, partial(_update, "promote")),
+    "force-canary": (_service, _force_canary),
     "rollback-stack": (_stack, _roll_back_stack),
     "remove-stack": (_stack, _remove_stack),
     "deploy": (_stack_or_new, _deploy),

@@ -14,7 +14,7 @@ from orch_model.ingress.listing import service_routes
 from orch_model.job_runs import describe_cron, describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
-from orch_model.services.canary import awaits_promotion
+from orch_model.services.canary import awaits_promotion, promotion_refusal
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
@@ -201,6 +201,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "upToDate": counts.up_to_date,
         "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,
         "update": "canary" if awaits_promotion(service) else state,
+        "canaryFailure": promotion_refusal(service),
         "updateMessage": update.message,
         "waitsFor": service.waits_for,
         "schedule": describe_schedule(service) if is_scheduled(service) else "",

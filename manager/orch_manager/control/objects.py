@@ -40,13 +40,14 @@ from orch_manager.control.stacks.images import apply_pins, check_restorable, pin
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.control.stacks.specs import without_labels, without_tunables
-from orch_manager.control.stacks.versions import with_canary_promoted, with_update_paused, with_update_running
+from orch_manager.control.stacks.versions import with_update_paused, with_update_running
 from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
+from orch_manager.releases.promotion import with_requested_promotion
 from orch_manager.state.containers import remove_container
 from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.state.objects import copy_spec
@@ -297,7 +298,7 @@ class ObjectApi:
             if request.run:
                 edited = with_requested_run(transaction, service, author, self._clock.unix_ms(), what)
             elif request.promote:
-                edited = with_canary_promoted(service, self._clock.unix_ms(), what)
+                edited = with_requested_promotion(service, self._clock.unix_ms(), what, force=request.force)
             elif request.pause:
                 edited = with_update_paused(service, author, what)
             else:
@@ -414,9 +415,11 @@ class ObjectApi:
                 warnings = apply_availability(transaction, item, spec, force=request.force)
                 self._write_update(transaction, request, item, spec=spec, what=what)
                 return warnings + self._nodes.warnings(transaction, current, item)
-            if request.resume or request.promote:
-                go_on = with_canary_promoted if request.promote else with_update_running
-                transaction.update(go_on(item, self._clock.unix_ms(), what))
+            if request.promote:
+                transaction.update(with_requested_promotion(item, self._clock.unix_ms(), what, force=request.force))
+                return []
+            if request.resume:
+                transaction.update(with_update_running(item, self._clock.unix_ms(), what))
                 return []
             return self._write_update(transaction, request, item, spec=None, what=what)[1]
 

@@ -23,6 +23,7 @@ from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of, replacement_reason
+from orch_model.services.releases import request_failure
 from orch_model.status.route_problems import failure_summary
 from orch_model.volumes.copies import must_keep
 from orch_proto import control_pb2 as control
@@ -244,7 +245,7 @@ def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
 def _failure_of(service: Service) -> str:
     if service.update_status.state not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
         return service.update_status.message.split(": ", 1)[-1]  # it starts by repeating the state
-    return _FAILURES.get(service.trial.cause, "")
+    return _FAILURES.get(service.trial.cause) or request_failure(service)
 
 
 def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
@@ -258,6 +259,8 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
     is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
     if has_canary(old) and new.update_status.canary == types.CANARY_STAGE_NONE and before == after:
         yield CHANGE, "canary promoted", ""
+    elif has_canary(old) and new.update_status.canary == types.CANARY_STAGE_FORCED:
+        yield CHANGE, "canary promoted", "by force"
     elif awaits_promotion(new) and not awaits_promotion(old):
         yield CHANGE, "canary started", "it awaits promotion"
     elif has_new_state and (is_rollback or before == after):

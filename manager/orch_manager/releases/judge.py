@@ -11,6 +11,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import desired_tasks, is_standalone
+from orch_model.services.releases import fails_requests
 from orch_model.services.verdict import Evidence, judge, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -51,7 +52,7 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
     start_trial(retried, now_ms)
     tasks = reader.find(Task, service_id=service.id)
     is_well = judge(_evidence(reader, retried, tasks, now_ms)).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
-    if not is_well:
+    if not is_well or fails_requests(service):
         start_trial(service, now_ms)
 
 

@@ -22,6 +22,7 @@ from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
+from orch_manager.releases.requests import RequestJudge
 from orch_manager.releases.stack_outcomes import StackOutcomeRecorder
 from orch_manager.store.store import Store
 from orch_rpc.errors import Internal
@@ -103,15 +104,18 @@ class LeaderServices:
     async def run(self) -> None:
         """Runs the services until cancelled or until leadership is lost."""
         started_s = self._clock.monotonic_s()
+        requests = RequestJudge(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms)
         loops = (
             TimestampCorrector(self._clock),
             IdleScaler(self._registry.traffic, self._clock),
             Autoscaler(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms),
+            requests,
             Orchestrator(
                 self._metrics.task_failed,
                 lambda: round((self._clock.monotonic_s() - started_s) * 1000),
                 ids=self._ids,
                 on_removal=self._metrics.service_removed,
+                awaits_reports=requests.awaits_reports,
             ),
             StackOutcomeRecorder(),
             Allocator(),

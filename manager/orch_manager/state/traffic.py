@@ -9,12 +9,14 @@ from functools import cache
 from typing import Final
 
 from orch_manager.clock import Clock
+from orch_manager.state.answers import AnswerHistory
 from orch_manager.state.cpu_usage import CpuTable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
+from orch_model.services.releases import compared_versions, has_candidate
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
-from orch_proto.dispatcher_pb2 import Heartbeat, TrafficReport
+from orch_proto.dispatcher_pb2 import Heartbeat, RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Node, Service
 from orch_support.units import MAX_INT64
 
@@ -28,7 +30,7 @@ _Route = tuple[str, str]
 class TrafficTable:
     """The requests of each route. It keeps nothing about routes that do not exist, whatever a node reports.
 
-    The dispatcher writes it. `IdleScaler` and `Autoscaler` read it from another thread.
+    The dispatcher writes it. The control loops read it from another thread.
     """
 
     def __init__(self, reader: StoreReader, clock: Clock) -> None:
@@ -43,7 +45,11 @@ class TrafficTable:
         self._gap_s = -math.inf
         #: The services with `idle_after` that have had requests, until `IdleScaler` has seen them awake.
         self.requested: set[str] = set()
-        #: Whether `requested` has grown, and what to call then.
+        #: By service ID and version, over all routes.
+        self._answers: dict[str, dict[int, AnswerHistory]] = {}
+        #: The services with a candidate that have new answers, until `RequestJudge` takes them.
+        self.answered: set[str] = set()
+        #: Whether `requested` has grown, and what to call when it or `answered` has.
         self.has_news = False
         self.on_news: Callable[[], None] = lambda: None
         self.cpu = CpuTable(reader, clock)
@@ -52,7 +58,7 @@ class TrafficTable:
 
     def clear(self) -> None:
         """Forgets everything."""
-        for table in (self._totals, self._reports, self._last_request_s, self.requested):
+        for table in (self._totals, self._reports, self._last_request_s, self.requested, self._answers, self.answered):
             table.clear()
 
     def drop_node(self, node_id: str) -> None:
@@ -66,6 +72,7 @@ class TrafficTable:
         totals = self._totals.pop(service_id, {})
         if not isinstance(new, Service):
             self._last_request_s.pop(service_id, None)
+            self._answers.pop(service_id, None)
         elif totals:
             # Copying frees the memory of deleted versions.
             totals = {route: deepcopy(totals[route]) for route in totals.keys() & _routes_of(new)}
@@ -96,8 +103,34 @@ class TrafficTable:
             traffic.requests = min(traffic.requests + each.requests, MAX_INT64)
             traffic.errors = min(traffic.errors + each.errors, MAX_INT64)
         now_s = self._clock.monotonic_s()
+        self._record_answers(counts, now_s)
         recent = [item for item in self._reports.get(node_id, ()) if item[0] > now_s - _WINDOW_S][-_REPORTS_KEPT:]
         self._reports[node_id] = [*recent, (now_s, TrafficReport(period_ms=report.period_ms, counts=counts))]
+
+    def _record_answers(self, counts: Iterable[RouteCounts], now_s: float) -> None:
+        """Replaces a service's histories at once, so that no reader sees a shared fault in one version only."""
+        by_service: dict[str, list[RouteCounts]] = {}
+        for each in counts:
+            if each.spec_version and (each.requests or each.errors):
+                by_service.setdefault(each.service_id, []).append(each)
+        for service_id, own in by_service.items():
+            service = self._reader.get(Service, service_id)
+            if service is None:
+                continue
+            histories = dict(zip(compared_versions(service), self.answers(service), strict=True))
+            for each in own:
+                if history := histories.get(each.spec_version):
+                    histories[each.spec_version] = history.with_report(each.requests, each.errors, now_s)
+            self._answers[service_id] = histories
+            if has_candidate(service):
+                self.answered.add(service_id)
+                self.on_news()
+
+    def answers(self, service: Service) -> tuple[AnswerHistory, AnswerHistory]:
+        """Returns the answers of a service's candidate and of its stable version."""
+        histories = self._answers.get(service.id, {})
+        candidate, stable = compared_versions(service)
+        return histories.get(candidate, AnswerHistory()), histories.get(stable, AnswerHistory())
 
     def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
         """Notes that an ingress node has requests for these services, which wakes the idle ones."""

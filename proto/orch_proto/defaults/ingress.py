@@ -19,6 +19,27 @@ ACCESS_LOG_FILE_BYTES: Final = _group.add(
 TRAFFIC_REPORT_ITEMS: Final = _group.add(
     "counters in a node's report of requests", 4096, "count", "limit", "the rest follows in the next report"
 )
+EVIDENCE_ERRORS: Final = _group.add(
+    "fewest errors that fail a release", 10, "count", "default", "a start may cost a few"
+)
+EVIDENCE_STABLE_REQUESTS: Final = _group.add(
+    "fewest requests of the stable version to compare with", 5, "count", "default", "fewer say nothing"
+)
+EVIDENCE_MARGIN_PERCENT: Final = _group.add(
+    "percentage of further errors that a release may have", 5, "count", "default", "only a clear failure is acted on"
+)
+EVIDENCE_RECENT_MS: Final = _group.add(
+    "period of a release's recent requests", 60_000, "ms", "default", "a late failure shows soon"
+)
+EVIDENCE_BASELINE_MS: Final = _group.add(
+    "period of the stable version's last requests", 180_000, "ms", "default", "time without requests is left out"
+)
+EVIDENCE_REPORT_PERIODS: Final = _group.add(
+    "heartbeats for which an update awaits reports of requests", 2, "count", "limit", "a silent node cannot hold it up"
+)
+PROMOTION_REQUESTS: Final = _group.add(
+    "fewest requests for canary.promote_after", 20, "count", "default", "an untried canary has not done well"
+)
 OWN_CERTIFICATE_WARNING_MS: Final = _group.add(
     "warning before your own certificate expires", 14 * 86_400_000, "ms", "default", "at most a third of its lifetime"
 )

@@ -156,6 +156,7 @@ def test_route_flags() -> None:
     stored = built("--route A.test --route a.test/x,port=81 --idle-after 1m --canary 2,traffic=10% web")
     assert (stored.idle_after_ms, stored.canary.replicas, stored.canary.traffic) == (60_000, 2, 0.1)
     assert built("web", stored) == stored
+    assert built("web --canary promote_after=10m", stored).canary.promote_after_ms == 600_000
     assert not built("web --idle-after 0 --canary 0", stored).HasField("canary")
     updated = built("web --route-rm a.test --route-add a.test/x,port=82,strip_path=true", stored)
     assert [(route.path, route.port, route.strip_path) for route in updated.endpoint.routes] == [("/x", 82, True)]

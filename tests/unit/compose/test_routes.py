@@ -82,8 +82,10 @@ def test_a_later_file_replaces_the_routes() -> None:
 
 def test_labels_stand_in_for_missing_keys() -> None:
     """A file that is written for Docker's client means the same to orch."""
-    labels = "{orch.routes: 'a.test/x,strip_path=true b.test', orch.idle_after: 1m, orch.canary: '2,traffic=5%'}"
-    keys = "{routes: [{host: a.test/x, strip_path: true}, b.test], idle_after: 1m, canary: {replicas: 2, traffic: 5%}}"
+    labels = "{orch.routes: 'a.test/x,strip_path=true b.test', orch.idle_after: 1m, "
+    labels += "orch.canary: '2,traffic=5%,promote_after=10m'}"
+    keys = "{routes: [{host: a.test/x, strip_path: true}, b.test], idle_after: 1m, "
+    keys += "canary: {replicas: 2, traffic: 5%, promote_after: 10m}}"
     one, other = service(f"expose: [80]\ndeploy: {{labels: {labels}}}"), service(f"expose: [80]\nx-orch: {keys}")
     assert (one.endpoint, one.idle_after_ms, one.canary) == (other.endpoint, other.idle_after_ms, other.canary)
 

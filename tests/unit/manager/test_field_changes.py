@@ -54,6 +54,11 @@ def lines(old: ServiceSpec, new: ServiceSpec, names: dict[str, str] | None = Non
         ("expose: [80]", "expose: [80], x-orch: {routes: [a.test/x]}", "x-orch.routes[a.test/x]:  -> {port: 80}"),
         ("", "x-orch: {canary: {}}", "x-orch.canary.replicas: 0 -> 1"),
         (
+            "x-orch: {canary: {promote_after: 1m}}",
+            "x-orch: {canary: {promote_after: 10m}}",
+            "x-orch.canary.promote_after: 1m -> 10m",
+        ),
+        (
             "x-orch: {routes: a.test, canary: {traffic: 5%}}",
             "x-orch: {routes: a.test, canary: {traffic: 12.5%}}",
             "x-orch.canary.traffic: 5% -> 12.5%",

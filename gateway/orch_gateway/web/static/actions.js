@@ -16,6 +16,9 @@ const ACTIONS = {
   pause: { ask: "Pause the update of", verb: "Pause" },
   resume: { ask: "Resume the update of", verb: "Resume" },
   "promote-canary": { ask: "Promote the canary of", verb: "Promote" },
+  "force-canary": {
+    ask: "Promote the failing canary of", verb: "Promote anyway", note: "Failing requests will not stop the update.",
+  },
   "rollback-stack": { ask: "Roll back", verb: "Roll back", ifEmpty: "Nothing changes." },
   "remove-stack": {
     ask: "Remove", verb: "Remove", note: "Its networks, secrets, configs and history go too. Its volumes are kept.",

@@ -33,6 +33,7 @@ export function serviceNote(service) {
     const activity = service.update === "updating" ? "updating" : "rolling back";
     return `${activity}: ${service.upToDate} of ${service.desired} up to date`;
   }
+  if (service.canaryFailure) return service.canaryFailure;
   if (service.update === "canary") return "canary awaits promotion";
   return service.update.endsWith("paused") ? service.updateMessage : "";
 }
@@ -77,7 +78,8 @@ function Actions({ service }) {
     ["shell", "Shell", service.running > 0],
     ["pause", "Pause update", isUpdating(service)],
     ["resume", "Resume update", service.update.endsWith("paused")],
-    ["promote-canary", "Promote", service.update === "canary"],
+    ["promote-canary", "Promote", service.update === "canary" && !service.canaryFailure],
+    ["force-canary", "Promote anyway", Boolean(service.canaryFailure)],
     ["rollback-service", "Roll back", service.canRollBack && !isContainer],
     ["restart", "Restart", !isContainer],
     ["scale", "Scale", service.mode === "replicated" && !service.partner],

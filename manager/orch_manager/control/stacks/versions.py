@@ -6,6 +6,7 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import schedules
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
+from orch_manager.releases.promotion import with_canary_promoted
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import drop_what_needs_routes, note_last_route
@@ -15,7 +16,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_standalone
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, can_roll_back, is_paused_by_failure, spec_has_run
-from orch_model.services.verdict import start_trial
+from orch_model.services.verdict import start_trial, start_trial_of_count
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import CAUSE_RESTARTING, RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED, Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -52,9 +53,10 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
         edited.spec_version = service.previous_spec_version  # slots that still run that version keep their tasks
     elif new_tasks:
         edited.spec_version = edited.highest_spec_version = edited.highest_spec_version + 1
-    if rolls or spec.mode != service.spec.mode:
-        start_trial(edited, now_ms)
+    if spec.mode != service.spec.mode:
+        start_trial_of_count(edited, now_ms)
     if rolls:
+        start_trial(edited, now_ms)
         edited.update_status.CopyFrom(
             UpdateStatus(
                 state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
@@ -68,7 +70,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     elif spec != service.spec and state not in UNFINISHED and not service.waits_for:
         edited.ClearField("update_status")
     if has_canary(edited) and (is_rollback or not spec.HasField("canary")):
-        edited = with_canary_promoted(edited, now_ms, "")
+        edited = with_canary_promoted(edited, now_ms)
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     if is_reverting and service.waits_for:
         edited.waits_for = ""  # the desired version is already running
@@ -103,22 +105,6 @@ def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> Can
     return CanaryStage.CANARY_STAGE_STARTING if stops else CanaryStage.CANARY_STAGE_NONE
 
 
-def with_canary_promoted(service: Service, now_ms: int, what: str) -> Service:
-    """Returns a copy of a service whose update goes on past its canaries. Their failures no longer count.
-
-    Raises:
-        FailedPrecondition: it has no canaries.
-    """
-    if not has_canary(service):
-        raise FailedPrecondition(what, "it has no canary that awaits promotion")
-    edited = copy_of(service)
-    start_trial(edited, now_ms)
-    edited.update_status.CopyFrom(
-        UpdateStatus(state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="canary promoted")
-    )
-    return edited
-
-
 def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     """Returns a copy of a replicated service or job with another number of replicas or completions."""
     edited = copy_of(service)
@@ -129,7 +115,7 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     if replicas != service.spec.mode.replicated.replicas:
         edited.spec.mode.replicated.replicas = replicas
         edited.scaled = True
-        start_trial(edited, now_ms)
+        start_trial_of_count(edited, now_ms)
         if edited.HasField("previous_spec"):
             edited.previous_spec.mode.CopyFrom(edited.spec.mode)
     return edited

@@ -24,6 +24,10 @@ from orch_model.services.modes import is_global, is_job
 from orch_model.services.workloads import Workload, workload_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
+from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED
+
+#: How often an update is checked while it lacks only the nodes' reports of its last requests.
+_REPORT_CHECK_MS: Final = 250
 
 
 def reconcile(turn: Turn) -> None:
@@ -112,6 +116,8 @@ def _change_tasks(turn: Turn, decisions: Decisions) -> bool:
 def _advance_update(turn: Turn, decisions: Decisions, change: rolling_update.SetUpdateState | None) -> None:
     if change is None:
         _change_tasks(turn, decisions)
+    elif change.state == UPDATE_STATE_COMPLETED and turn.awaits_reports(turn.transaction, turn.service):
+        turn.wake_at(turn.transaction.now_unix_ms + _REPORT_CHECK_MS)
     else:
         writes.write_update_state(turn.transaction, turn.service, change)
         turn.is_unfinished = True

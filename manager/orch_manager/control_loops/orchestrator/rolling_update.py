@@ -27,7 +27,14 @@ from orch_model.services import restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.pods import keeps_partner, partner_of
-from orch_model.services.releases import PAUSED, ROLLING, can_roll_back, effective_config
+from orch_model.services.releases import (
+    PAUSED,
+    ROLLING,
+    can_roll_back,
+    effective_config,
+    fails_requests,
+    request_failure,
+)
 from orch_model.services.slots import is_unplaced
 from orch_model.services.task_counts import is_up_to_date
 from orch_proto import defaults
@@ -362,8 +369,8 @@ def _final_status(
     """Returns the new status if the update has completed or failed, or None while it is in progress."""
     context = slots.context
     rolling_back = context.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-    if progress.failed and len(progress.failed) / max(1, _update_size(slots)) > config.max_failure_ratio:
-        change = _on_failure(slots, config, progress, rolling_back=rolling_back)
+    if failure := _failure(slots, config, progress):
+        change = _on_failure(context.service, config, failure, rolling_back=rolling_back)
         if change is not None:
             return change
     if has_canary(context.service):
@@ -378,6 +385,8 @@ def _final_status(
         decisions.wake_at(end_ms)
         return None
     failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
+    if requests := request_failure(context.service):
+        failed += f": {requests}"
     if rolling_back:
         return SetUpdateState(
             UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}{_stop_first_note(slots)}"
@@ -407,19 +416,25 @@ def _stop_first_note(slots: Slots) -> str:
     return next((f"; stop-first used: {task.stop_first_reason}" for task in new if task.stop_first_reason), "")
 
 
-def _on_failure(
-    slots: Slots, config: UpdateConfig, progress: _Progress, *, rolling_back: bool
-) -> SetUpdateState | None:
-    action = config.failure_action or FailureAction.FAILURE_ACTION_PAUSE
+def _failure(slots: Slots, config: UpdateConfig, progress: _Progress) -> str:
+    """Returns why the update has failed, or an empty string."""
+    service = slots.context.service
+    if fails_requests(service):
+        return request_failure(service)
+    if len(progress.failed) / max(1, _update_size(slots)) <= config.max_failure_ratio:
+        return ""
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
-    noun = "canaries" if has_canary(slots.context.service) else "tasks"
-    what = f"{len(progress.failed)} of {_update_size(slots)} {noun} failed, the first {where}"
+    noun = "canaries" if has_canary(service) else "tasks"
+    return f"{len(progress.failed)} of {_update_size(slots)} {noun} failed, the first {where}"
+
+
+def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_back: bool) -> SetUpdateState | None:
+    action = config.failure_action or FailureAction.FAILURE_ACTION_PAUSE
     if action == FailureAction.FAILURE_ACTION_CONTINUE:
         return None
     if rolling_back:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
     # A spec that has run, for example one that is only restarted, is itself the last version that ran.
-    service = slots.context.service
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and can_roll_back(service) and not service.has_run:
         if (partner := partner_of(service.previous_spec.task)) and not keeps_partner(service):
             what += f"; a return to the pod of {partner} must be admitted, so roll back by hand"

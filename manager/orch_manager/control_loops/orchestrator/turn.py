@@ -32,13 +32,20 @@ class Turn:
         service_id: a service that exists.
         ids: generates task IDs.
         context: returns the input to the next decision, which includes the writes so far.
+        awaits_reports: `RequestJudge.awaits_reports`.
     """
 
     def __init__(
-        self, transaction: Transaction, service_id: str, ids: IdSource, context: Callable[[], ServiceContext]
+        self,
+        transaction: Transaction,
+        service_id: str,
+        ids: IdSource,
+        context: Callable[[], ServiceContext],
+        awaits_reports: Callable[[Transaction, Service], bool],
     ) -> None:
         self.transaction = transaction
         self.context = context
+        self.awaits_reports = awaits_reports
         self._service_id = service_id
         self._ids = ids
         #: When the service needs another turn although nothing has changed.

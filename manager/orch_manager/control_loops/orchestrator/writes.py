@@ -26,6 +26,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.modes import is_standalone
+from orch_model.services.releases import fails_requests
 from orch_model.services.runs import carry_over
 from orch_model.services.verdict import start_trial
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
@@ -160,6 +161,8 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         status.completed_at_unix_ms = 0
         status.is_automatic_rollback = True
         start_trial(edited, transaction.now_unix_ms)
+        if fails_requests(current):
+            edited.trial.figures.CopyFrom(current.trial.figures)
         edited.has_run = edited.previous_never_ran = True
         if stack := transaction.get(Stack, service.stack_id):
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)

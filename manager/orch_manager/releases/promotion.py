@@ -1,0 +1,52 @@
+"""Lets an update go on past its canaries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from orch_manager.state import task_states
+from orch_manager.store.schema import copy_of
+from orch_model.services.canary import awaits_promotion, has_canary, is_canary, promotion_refusal
+from orch_model.services.verdict import start_trial
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, Service, Task
+from orch_proto.types_pb2 import CANARY_STAGE_FORCED, UPDATE_STATE_UPDATING, UpdateStatus
+from orch_rpc.errors import FailedPrecondition
+
+
+def with_canary_promoted(service: Service, now_ms: int) -> Service:
+    """Returns a copy of a service whose update goes on past its canaries. Their failures so far no longer count."""
+    edited = copy_of(service)
+    start_trial(edited, now_ms)
+    edited.update_status.CopyFrom(
+        UpdateStatus(state=UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="canary promoted")
+    )
+    return edited
+
+
+def with_requested_promotion(service: Service, now_ms: int, what: str, *, force: bool) -> Service:
+    """Works like `with_canary_promoted`, for a user.
+
+    Raises:
+        FailedPrecondition: it has no canaries, or they are failing and `force` is not set.
+    """
+    if not has_canary(service):
+        raise FailedPrecondition(what, "it has no canary that awaits promotion")
+    name, refusal = service.spec.annotations.name, promotion_refusal(service)
+    if refusal and not force:
+        advice = f"return with `orch service rollback {name}`, or go on with `orch service promote --force {name}`"
+        raise FailedPrecondition(what, refusal, advice)
+    edited = with_canary_promoted(service, now_ms)
+    if refusal:  # otherwise the same errors would stop the update again
+        edited.update_status.canary = CANARY_STAGE_FORCED
+    return edited
+
+
+def promotion_time_ms(service: Service, tasks: Iterable[Task]) -> int | None:
+    """Returns when all canaries will have run for `promote_after`, or None unless they are all well."""
+    if not awaits_promotion(service) or service.outcome != RELEASE_OUTCOME_CANARY:
+        return None
+    canaries = [task for task in tasks if is_canary(task, service)]
+    if not canaries or not all(map(task_states.is_serving, canaries)):
+        return None
+    since_ms = max(service.update_status.started_at_unix_ms, *(task.running_since_unix_ms for task in canaries))
+    return since_ms + service.spec.canary.promote_after_ms

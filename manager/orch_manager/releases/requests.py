@@ -1,0 +1,222 @@
+"""Judges a candidate by its answers to requests, and promotes a canary that has done well.
+
+The counts stay in the leader's memory. Only a failure is stored, and the rolling update then takes the failure action.
+"Requests are evidence" in docs/routes.md has the rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.releases.promotion import promotion_time_ms, with_canary_promoted
+from orch_manager.state.answers import AnswerHistory, Answers
+from orch_manager.state.faults import attempt, replay
+from orch_manager.state.routes import ingress_nodes
+from orch_manager.state.traffic import TrafficTable
+from orch_manager.store.schema import Kind, StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.ingress.rules import routes_to_tasks
+from orch_model.services.canary import has_canary
+from orch_model.services.releases import compared_versions, fails_requests, has_candidate
+from orch_proto import defaults
+from orch_proto.objects_pb2 import CAUSE_FAILING_REQUESTS, NODE_STATE_DOWN, RequestFigures, Service, Task
+from orch_proto.types_pb2 import CANARY_STAGE_FORCED
+
+_MARGIN: Final = defaults.EVIDENCE_MARGIN_PERCENT / 100
+_RECENT_S: Final = defaults.EVIDENCE_RECENT_MS / 1000
+#: The width of a confidence interval in standard deviations, which makes it about 99 %.
+_DEVIATIONS: Final = 2.5
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The answers of a candidate and of the stable version, each with its total before the candidate's first."""
+
+    candidate: AnswerHistory
+    stable: AnswerHistory
+    candidate_before: Answers
+    stable_before: Answers
+    now_s: float
+
+    def failure(self) -> RequestFigures | None:
+        """Returns the figures that fail the candidate, if there are any."""
+        stable = self._baseline()
+        if stable is None:
+            return None
+        for candidate in self._candidate_spans():
+            if _is_clearly_worse(candidate, stable):
+                return RequestFigures(
+                    requests=candidate.requests,
+                    errors=candidate.errors,
+                    stable_requests=stable.requests,
+                    stable_errors=stable.errors,
+                )
+        return None
+
+    def has_done_well(self) -> bool:
+        """Returns whether the candidate is known to work. A fault that hits both versions leaves that open."""
+        whole, recent = self._candidate_spans()
+        return whole.requests >= defaults.PROMOTION_REQUESTS and max(whole.error_share, recent.error_share) <= _MARGIN
+
+    def has_traffic(self) -> bool:
+        """Returns whether either version has had requests lately."""
+        return max(self.candidate.last_period_s, self.stable.last_period_s) >= self.now_s - _RECENT_S
+
+    def _candidate_spans(self) -> tuple[Answers, Answers]:
+        """Returns all its answers and the recent ones. A canary's good hours must not hide that it fails now."""
+        whole = self.candidate.total.since(self.candidate_before)
+        recent = self.candidate.since(self.now_s - _RECENT_S)
+        return whole, recent if recent.requests < whole.requests else whole
+
+    def _baseline(self) -> Answers | None:
+        """Returns the stable version's worst span that ends with its last answer, or None if it has too few answers.
+
+        When a database fails, the stable version's good minutes before that must not count against the candidate.
+        """
+        starts = [self.stable_before, *(total for _, total in self.stable.periods)]
+        spans = [self.stable.total.since(start) for start in starts]
+        usable = [span for span in spans if span.requests >= defaults.EVIDENCE_STABLE_REQUESTS]
+        return max(usable, key=lambda span: (span.error_share, span.requests), default=None)
+
+
+def _is_clearly_worse(candidate: Answers, stable: Answers) -> bool:
+    if candidate.errors < defaults.EVIDENCE_ERRORS or candidate.error_share <= stable.error_share + _MARGIN:
+        return False
+    return _share_bound(candidate, -_DEVIATIONS) > _share_bound(stable, _DEVIATIONS)
+
+
+def _share_bound(answers: Answers, deviations: float) -> float:
+    """Returns an end of the Wilson score interval for the share of errors: the lower one for negative `deviations`."""
+    square = deviations**2
+    spread = deviations * math.sqrt(answers.errors * (1 - answers.error_share) + square / 4)
+    return (answers.errors + square / 2 + spread) / (answers.requests + square)
+
+
+@dataclass(slots=True)
+class _Count:
+    """Where the count for an update began. Resuming or promoting the update begins another."""
+
+    #: The compared versions, and the start of the update.
+    update: tuple[int, int, int]
+    candidate_before: Answers
+    stable_before: Answers
+    #: The monotonic time since which the update lacks only the nodes' reports.
+    ended_s: float = math.inf
+
+
+class RequestJudge:
+    """The control loop that fails and promotes candidates. Reports, changes and `promote_after` wake it.
+
+    Args:
+        traffic: has the answers of each version.
+        clock: the time source.
+        period_ms: returns the time between two reports of a node.
+    """
+
+    def __init__(self, traffic: TrafficTable, clock: Clock, period_ms: Callable[[], int]) -> None:
+        self._traffic = traffic
+        self._clock = clock
+        self._period_ms = period_ms
+        self._counts: dict[str, _Count] = {}
+        self._dirty: set[str] = set()
+        #: For each canary with `promote_after`, when that ends. None if it waits for something other than time.
+        self._promotions_ms: dict[str, int | None] = {}
+
+    def reset(self, reader: StoreReader) -> None:
+        """Queues the services that have a candidate. The counts stay, because a step may only have been undone."""
+        self._dirty = set(self._counts)
+        replay(self.observe, reader.all(Service))
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Queues a service that has or had a candidate, or whose promotion depends on the changed task."""
+        item = new or old
+        if isinstance(item, Task) and item.service_id in self._promotions_ms:
+            self._dirty.add(item.service_id)
+        elif (kind is Service and object_id in self._counts) or (isinstance(new, Service) and _is_judged(new)):
+            self._dirty.add(object_id)
+
+    def has_work(self) -> bool:
+        """Returns whether a candidate has changed or has new answers."""
+        return bool(self._dirty or self._traffic.answered)
+
+    def step(self, transaction: Transaction) -> int | None:
+        """Stores failures and promotions. Returns when the next promotion is due."""
+        while self._traffic.answered:
+            self._dirty.add(self._traffic.answered.pop())
+        for service_id, due_ms in self._promotions_ms.items():
+            if due_ms is not None and due_ms <= transaction.now_unix_ms:
+                self._dirty.add(service_id)
+        for service_id in sorted(self._dirty):
+            if not transaction.has_room():
+                break
+            self._dirty.remove(service_id)
+            self._promotions_ms.pop(service_id, None)
+            service = transaction.get(Service, service_id)
+            if service is None or not _is_judged(service):
+                self._counts.pop(service_id, None)
+            else:
+                attempt(service, self._judge, transaction, service)
+        return min(filter(None, self._promotions_ms.values()), default=None)
+
+    def awaits_reports(self, reader: StoreReader, service: Service) -> bool:
+        """Returns whether an update that is otherwise complete must wait for its last requests to be judged."""
+        if service.id not in self._counts or fails_requests(service):
+            return False
+        # This is read before the answers, because another thread adds reports.
+        nodes = (node for node in ingress_nodes(reader) if node.status.state != NODE_STATE_DOWN)
+        reported_s = self._traffic.reported_until_s(nodes)
+        comparison = self._compare(service)
+        count = self._counts[service.id]
+        count.ended_s = min(count.ended_s, comparison.now_s)
+        limit_s = defaults.EVIDENCE_REPORT_PERIODS * self._period_ms() / 1000
+        if not comparison.has_traffic() or comparison.now_s >= count.ended_s + limit_s:
+            return False
+        return reported_s < count.ended_s or comparison.failure() is not None
+
+    def _compare(self, service: Service) -> Comparison:
+        candidate, stable = self._traffic.answers(service)
+        update = (*compared_versions(service), service.update_status.started_at_unix_ms)
+        count = self._counts.get(service.id)
+        if count is None or count.update != update:
+            count = self._counts[service.id] = _Count(update, candidate.total, stable.total)
+        if candidate.total == count.candidate_before:  # it may take minutes to start
+            count.stable_before = stable.total
+        return Comparison(candidate, stable, count.candidate_before, count.stable_before, self._clock.monotonic_s())
+
+    def _judge(self, transaction: Transaction, service: Service) -> None:
+        comparison = self._compare(service)
+        if fails_requests(service):
+            return
+        figures = comparison.failure()
+        if figures is not None:
+            edited = copy_of(service)
+            edited.trial.cause, edited.trial.task_id = CAUSE_FAILING_REQUESTS, ""
+            edited.trial.figures.CopyFrom(figures)
+            transaction.stage(edited)
+        elif _promotes_itself(service):
+            self._promotions_ms[service.id] = self._promote_if_due(transaction, service, comparison)
+
+    def _promote_if_due(self, transaction: Transaction, service: Service, comparison: Comparison) -> int | None:
+        """Returns when to try again, if the canary lacks only time."""
+        if routes_to_tasks(service.spec) and not comparison.has_done_well():
+            return None
+        due_ms = promotion_time_ms(service, transaction.find(Task, service_id=service.id))
+        if due_ms is None or due_ms > transaction.now_unix_ms:
+            return due_ms
+        transaction.stage(with_canary_promoted(service, transaction.now_unix_ms))
+        return None
+
+
+def _is_judged(service: Service) -> bool:
+    if not has_candidate(service) or service.update_status.canary == CANARY_STAGE_FORCED:
+        return False
+    return routes_to_tasks(service.spec) or _promotes_itself(service)
+
+
+def _promotes_itself(service: Service) -> bool:
+    return has_canary(service) and service.spec.canary.promote_after_ms > 0
