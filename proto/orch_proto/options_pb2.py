@@ -25,11 +25,13 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18orch_proto/options.proto\x12\x07orch.v1\x1a google/protobuf/descriptor.proto:.\n\x05\x62ound\x12\x1d.google.protobuf.FieldOptions\x18\xd1\x86\x03 \x01(\t:-\n\x04most\x12\x1d.google.protobuf.FieldOptions\x18\xd2\x86\x03 \x01(\t:.\n\x05items\x12\x1d.google.protobuf.FieldOptions\x18\xd3\x86\x03 \x01(\t:1\n\x08map_keys\x12\x1d.google.protobuf.FieldOptions\x18\xd4\x86\x03 \x01(\t:-\n\x04safe\x12\x1d.google.protobuf.FieldOptions\x18\xd5\x86\x03 \x01(\x08:,\n\x03key\x12\x1d.google.protobuf.FieldOptions\x18\xd6\x86\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18orch_proto/options.proto\x12\x07orch.v1\x1a google/protobuf/descriptor.proto*\x94\x01\n\x06\x45\x66\x66\x65\x63t\x12\x13\n\x0f\x45\x46\x46\x45\x43T_REPLACES\x10\x00\x12\x12\n\x0e\x45\x46\x46\x45\x43T_RESIZES\x10\x01\x12\x10\n\x0c\x45\x46\x46\x45\x43T_MOVES\x10\x02\x12\x13\n\x0f\x45\x46\x46\x45\x43T_IN_PLACE\x10\x03\x12\x13\n\x0f\x45\x46\x46\x45\x43T_REROUTES\x10\x04\x12\x12\n\x0e\x45\x46\x46\x45\x43T_SETTING\x10\x05\x12\x11\n\rEFFECT_TUNING\x10\x06:.\n\x05\x62ound\x12\x1d.google.protobuf.FieldOptions\x18\xd1\x86\x03 \x01(\t:-\n\x04most\x12\x1d.google.protobuf.FieldOptions\x18\xd2\x86\x03 \x01(\t:.\n\x05items\x12\x1d.google.protobuf.FieldOptions\x18\xd3\x86\x03 \x01(\t:1\n\x08map_keys\x12\x1d.google.protobuf.FieldOptions\x18\xd4\x86\x03 \x01(\t:-\n\x04safe\x12\x1d.google.protobuf.FieldOptions\x18\xd5\x86\x03 \x01(\x08:,\n\x03key\x12\x1d.google.protobuf.FieldOptions\x18\xd6\x86\x03 \x01(\t:@\n\x06\x65\x66\x66\x65\x63t\x12\x1d.google.protobuf.FieldOptions\x18\xd7\x86\x03 \x01(\x0e\x32\x0f.orch.v1.Effectb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'orch_proto.options_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_EFFECT']._serialized_start=72
+  _globals['_EFFECT']._serialized_end=220
 # @@protoc_insertion_point(module_scope)

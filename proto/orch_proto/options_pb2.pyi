@@ -5,10 +5,66 @@ What a field declares about itself. Options do not change the wire format."""
 
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pb2 as _descriptor_pb2
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf.internal import extension_dict as _extension_dict
 import builtins as _builtins
+import sys
+import typing as _typing
+
+if sys.version_info >= (3, 10):
+    from typing import TypeAlias as _TypeAlias
+else:
+    from typing_extensions import TypeAlias as _TypeAlias
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _Effect:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EffectEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Effect.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    EFFECT_REPLACES: _Effect.ValueType  # 0
+    """An update replaces the tasks. This is the default, so a field that declares nothing is never overlooked."""
+    EFFECT_RESIZES: _Effect.ValueType  # 1
+    """An update applies it to the running tasks, slot by slot."""
+    EFFECT_MOVES: _Effect.ValueType  # 2
+    """An update replaces the tasks whose node no longer qualifies."""
+    EFFECT_IN_PLACE: _Effect.ValueType  # 3
+    """It applies at once, and the tasks keep running."""
+    EFFECT_REROUTES: _Effect.ValueType  # 4
+    """The same, but a service's rollback keeps what has changed since its release succeeded."""
+    EFFECT_SETTING: _Effect.ValueType  # 5
+    """The settings: they apply at once, and a service's rollback keeps what has changed since its release succeeded.
+
+    A stack's rollback undoes it as a step of its own.
+    """
+    EFFECT_TUNING: _Effect.ValueType  # 6
+    """It does not use up the step of a stack's rollback either."""
+
+class Effect(_Effect, metaclass=_EffectEnumTypeWrapper):
+    """What a change to a field of a service does. orch_model/services/effects.py reads it.
+    The revision: all that a task needs in order to serve.
+    """
+
+EFFECT_REPLACES: Effect.ValueType  # 0
+"""An update replaces the tasks. This is the default, so a field that declares nothing is never overlooked."""
+EFFECT_RESIZES: Effect.ValueType  # 1
+"""An update applies it to the running tasks, slot by slot."""
+EFFECT_MOVES: Effect.ValueType  # 2
+"""An update replaces the tasks whose node no longer qualifies."""
+EFFECT_IN_PLACE: Effect.ValueType  # 3
+"""It applies at once, and the tasks keep running."""
+EFFECT_REROUTES: Effect.ValueType  # 4
+"""The same, but a service's rollback keeps what has changed since its release succeeded."""
+EFFECT_SETTING: Effect.ValueType  # 5
+"""The settings: they apply at once, and a service's rollback keeps what has changed since its release succeeded.
+
+A stack's rollback undoes it as a step of its own.
+"""
+EFFECT_TUNING: Effect.ValueType  # 6
+"""It does not use up the step of a stack's rollback either."""
+Global___Effect: _TypeAlias = Effect  # noqa: Y015
 
 BOUND_FIELD_NUMBER: _builtins.int
 MOST_FIELD_NUMBER: _builtins.int
@@ -16,6 +72,7 @@ ITEMS_FIELD_NUMBER: _builtins.int
 MAP_KEYS_FIELD_NUMBER: _builtins.int
 SAFE_FIELD_NUMBER: _builtins.int
 KEY_FIELD_NUMBER: _builtins.int
+EFFECT_FIELD_NUMBER: _builtins.int
 bound: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
 """The name of a bound in orch_model/bounds/named.py. With `items`, it applies to each value."""
 most: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
@@ -33,3 +90,5 @@ key: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _bu
 """The key in a stack file, relative to that of the enclosing message. An empty key adds nothing, and a leading /
 starts at the object. The default is the field's name without its unit.
 """
+effect: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, Global___Effect.ValueType]
+"""For the fields of ServiceSpec, at any depth outside lists. It covers everything in the field."""

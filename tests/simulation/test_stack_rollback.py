@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -235,5 +236,22 @@ def test_a_change_of_routes_is_undone_by_itself(later: str) -> None:
         routed = V2 + " endpoint {routes {host: 'a.example.com' port: 80}} "
         async with deployed(shop(), shop(routed), shop(routed + later)) as cluster:
             assert (await roll_back(cluster)).restored_version == 2
+
+    run(scenario())
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("rollback", [roll_back, Cluster.roll_back], ids=["stack", "service"])
+def test_a_rollback_of_proxy_protocol_keeps_the_program(rollback: Callable[[Cluster], Awaitable[object]]) -> None:
+    """Version 3 only turns it on, which breaks a server that does not speak it. A later label changes nothing."""
+
+    async def scenario() -> None:
+        port = "endpoint {ports {target_port: 80 published_port: 8377}}"
+        third = port + V2 + "endpoint {proxy_protocol: 1}"
+        async with deployed(shop(port), shop(port + V2), shop(third), shop(third + LABEL)) as cluster:
+            tasks = cluster.running()
+            await rollback(cluster)
+            assert (environment(cluster), cluster.web.spec.endpoint.proxy_protocol) == (["V=2"], 0)
+            assert cluster.running() == tasks
 
     run(scenario())

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from orch_manager.state.objects import copy_spec
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.container_settings import capability_name
+from orch_model.services.effects import copy_field
 from orch_model.volumes.drivers import is_local_driver
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -18,6 +19,8 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 from orch_support.units import parse_size_bytes
 
 _CONTAINER_PARTS: Final = ("stop_signal", "cap_add", "cap_drop", "ulimits", "hosts", "mounts", "secrets", "configs")
+#: These keep their spelling even if something beside them changes.
+_INNER_PARTS: Final = (*(f"task.container.{name}" for name in _CONTAINER_PARTS), "endpoint.ports", "endpoint.mode")
 _TASK_PARTS: Final = ("container", "resources", "restart", "placement", "log_driver", "networks")
 _SERVICE_PARTS: Final = ("endpoint", "update", "rollback")
 
@@ -34,30 +37,17 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
             if placement.platforms_from_image:
                 placement.platforms_from_image = False
                 placement.ClearField("platforms")
-    for name in _CONTAINER_PARTS:
-        is_respelled = getattr(spec.task.container, name) != getattr(current.task.container, name)
-        if is_respelled and getattr(new.task.container, name) == getattr(old.task.container, name):
-            _copy_field(current.task.container, result.task.container, name)
+    for path in _INNER_PARTS:
+        value = attrgetter(path)
+        if value(spec) != value(current) and value(new) == value(old):
+            copy_field(current, result, path)
     for name in _TASK_PARTS:
         if getattr(new.task, name) == getattr(old.task, name):
-            _copy_field(current.task, result.task, name)
+            copy_field(current.task, result.task, name)
     for name in _SERVICE_PARTS:
         if getattr(new, name) == getattr(old, name):
-            _copy_field(current, result, name)
-    if result.endpoint.routes != spec.endpoint.routes:
-        _copy_field(spec.endpoint, result.endpoint, "routes")
+            copy_field(current, result, name)
     return result
-
-
-def _copy_field(source: Any, target: Any, name: str) -> None:
-    target.ClearField(name)
-    value = getattr(source, name)
-    if isinstance(value, str):
-        setattr(target, name, value)
-    elif not isinstance(value, Message):
-        getattr(target, name).extend(value)
-    elif source.HasField(name):
-        getattr(target, name).CopyFrom(value)
 
 
 def _canonical(original: ServiceSpec) -> ServiceSpec:
@@ -71,7 +61,6 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
             spec.task.log_driver.options["max-size"] = str(parse_size_bytes(size))
     for network in spec.task.networks:
         network.aliases[:] = sorted(set(network.aliases))
-    spec.endpoint.ClearField("routes")  # a change of them must not respell the ports, which would replace the tasks
     _drop_defaults(spec.endpoint, mode=types.ENDPOINT_MODE_VIP)
     for port in spec.endpoint.ports:
         _drop_defaults(port, protocol=types.PORT_PROTOCOL_TCP, mode=types.PUBLISH_MODE_INGRESS)

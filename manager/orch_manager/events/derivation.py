@@ -18,7 +18,7 @@ from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
-from orch_model.services import moves
+from orch_model.services import effects, moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
@@ -308,7 +308,7 @@ def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: i
 def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:
     old_replicas, new_replicas = old.mode.replicated.replicas, new.mode.replicated.replicas
     old_image, new_image = old.task.container.image, new.task.container.image
-    is_same_program = task_states.is_same_program(old, new)
+    is_same_program = effects.is_same_program(old, new)
     if old_replicas != new_replicas:
         partner = partner_of(new.task)
         yield CHANGE, "scaled", f"from {old_replicas} to {new_replicas}{partner and f', with its partner {partner}'}"

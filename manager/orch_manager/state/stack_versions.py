@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import filterfalse
 
-from orch_manager.state import task_states
 from orch_manager.state.objects import used_ids
+from orch_model.services import effects
 from orch_model.services.releases import version_has_run
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Stack, StackVersion
@@ -55,7 +55,7 @@ def _proven(versions: Sequence[StackVersion], latest: StackVersion) -> list[Stac
 
     def is_untried(spec: ServiceSpec) -> bool:
         name = spec.annotations.name
-        return name in wanted and not any(task_states.is_same_program(spec, other) for other in tried.get(name, ()))
+        return name in wanted and not any(effects.is_same_program(spec, other) for other in tried.get(name, ()))
 
     return [version for version in ran if not any(map(is_untried, filter(_is_stopped, version.spec.services)))]
 
@@ -65,12 +65,9 @@ def _is_stopped(spec: ServiceSpec) -> bool:
 
 
 def is_same_release(one: StackVersion, other: StackVersion) -> bool:
-    """Returns whether two versions have the same services, with the same tasks, routes and rules for running them."""
+    """Returns whether two versions have the same services, which differ at most in their tuning."""
     return len(one.spec.services) == len(other.spec.services) and all(
-        left.annotations.name == right.annotations.name
-        and task_states.is_same_program(left, right)
-        and left.endpoint.routes == right.endpoint.routes
-        and all(getattr(left, name) == getattr(right, name) for name in ("schedule", "autoscale", "idle_after_ms"))
+        left.annotations.name == right.annotations.name and effects.is_only_tuned(left, right)
         for left, right in zip(one.spec.services, other.spec.services, strict=True)
     )
 

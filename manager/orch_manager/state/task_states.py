@@ -18,7 +18,6 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import (
     NODE_AVAILABILITY_DRAIN,
     NODE_AVAILABILITY_PAUSE,
-    ServiceSpec,
     TaskSpec,
 )
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, TaskState
@@ -126,53 +125,6 @@ def unschedulable_reason(node: Node, *, ignore_availability: bool = False) -> st
     if node.description.stop_reason:
         return "shutting down"
     return ", ".join(node.description.problems)
-
-
-def comparable_spec(spec: TaskSpec) -> bytes:
-    """Serialises a spec for comparison, without the fields that only the manager acts on."""
-    stripped = TaskSpec()
-    stripped.CopyFrom(spec)
-    stripped.ClearField("placement")
-    if "@" in spec.container.image_digest and spec.placement.platforms:
-        # they select the image from a multi-platform index
-        stripped.placement.platforms.extend(spec.placement.platforms)
-    stripped.ClearField("disconnect_grace_ms")
-    return stripped.SerializeToString(deterministic=True)
-
-
-def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether tasks created from `old` are outdated under `new`.
-
-    The task template and published ports matter. Placement, replicas, labels and the update configuration do not
-    (SwarmKit: manager/orchestrator/update/updater.go, isTaskDirty).
-    """
-    if comparable_spec(old.task) != comparable_spec(new.task):
-        return True
-    return [port.SerializeToString() for port in old.endpoint.ports] != [
-        port.SerializeToString() for port in new.endpoint.ports
-    ] or old.endpoint.mode != new.endpoint.mode
-
-
-def is_same_program(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether two specs run the same tasks in the same places. A restart changes nothing about that."""
-    if old.task.force_update != new.task.force_update:
-        restarted = ServiceSpec(task=old.task, endpoint=old.endpoint)
-        restarted.task.force_update = new.task.force_update
-        old = restarted
-    return old.task.placement == new.task.placement and not needs_new_tasks(old, new)
-
-
-def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether tasks created from `old` only need new resource limits to match `new`."""
-    stripped = []
-    for spec in (old, new):
-        copied = ServiceSpec()
-        copied.CopyFrom(spec)
-        copied.task.resources.ClearField("limits")
-        if not copied.task.resources.ByteSize():
-            copied.task.ClearField("resources")
-        stripped.append(copied)
-    return needs_new_tasks(old, new) and not needs_new_tasks(*stripped)
 
 
 def awaits_limits(task: Task) -> bool:

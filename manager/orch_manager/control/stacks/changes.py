@@ -14,8 +14,10 @@ from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
+from orch_model.services import effects
 from orch_proto import types_pb2
 from orch_proto.control_pb2 import FieldChange
+from orch_proto.options_pb2 import EFFECT_REPLACES
 from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (
     PORT_PROTOCOL_TCP,
@@ -29,10 +31,6 @@ from orch_proto.types_pb2 import (
 )
 from orch_support.units import format_duration_ms, format_share, format_size_bytes
 
-#: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits
-#: change in place.
-_TASK_FIELDS: Final = ("task.", "endpoint.ports", "endpoint.mode")
-_NO_RESTART: Final = ("task.placement", "task.resources.limits", "task.disconnect_grace_ms")
 #: How the entries of a list are told apart: the suffix of the list's key, and the fields that the suffix already shows.
 _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
     "Mount": (lambda item: f"[{item.target}]", ("target",)),
@@ -73,9 +71,13 @@ _CONTEXT: Final = 30
 _Difference = tuple[str, str, str, str]
 
 
-def restarts_tasks(path: str) -> bool:
-    """Returns whether changing this service field replaces the tasks."""
-    return path.startswith(_TASK_FIELDS) and not path.startswith(_NO_RESTART)
+def _replacing_parts(old: Message, new: Message) -> tuple[str, ...]:
+    """Returns the paths of the changed parts that replace all tasks, each with a final dot."""
+    if not isinstance(old, ServiceSpec) or not isinstance(new, ServiceSpec):
+        return ()
+    if new.HasField("schedule"):
+        return ()  # a run in progress keeps its tasks
+    return tuple(f"{path}." for path, effect in effects.changes(old, new).items() if effect == EFFECT_REPLACES)
 
 
 def field_changes(old: Message, new: Message, names: Mapping[str, str] = MappingProxyType({})) -> list[FieldChange]:
@@ -87,10 +89,10 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
         names: the names of networks, by ID.
     """
     changes = []
-    is_scheduled = isinstance(new, ServiceSpec) and new.HasField("schedule")  # a run in progress keeps its tasks
+    replacing = _replacing_parts(old, new)
     for path, key, *values in _differences("", "", old, new, names):
         before, after = _shortened(values)
-        restarts = restarts_tasks(path) and not is_scheduled
+        restarts = f"{path}.".startswith(replacing)
         changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts))
     return changes
 
@@ -143,11 +145,11 @@ def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_D
     """Explains why tasks change although the file reads the same."""
     other_image = "{} (the name now refers to another image)"
     if isinstance(old, ContainerSpec) and old.image == new.image and old.image_digest != new.image_digest:
-        yield path, "image", old.image, other_image.format(new.image)
+        yield f"{path}image_digest", "image", old.image, other_image.format(new.image)
     elif isinstance(old, Mount) and old.source == new.source and old.image.digest != new.image.digest:
         yield path, f"{key}.source", old.source, other_image.format(new.source)
     elif isinstance(old, TaskSpec) and old.force_update != new.force_update:
-        yield path, "tasks", "running", "restarted"
+        yield f"{path}force_update", "tasks", "running", "restarted"
     elif (
         isinstance(old, SecretReference | SecretVariable)
         and old.secret_name == new.secret_name

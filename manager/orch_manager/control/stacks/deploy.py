@@ -30,7 +30,6 @@ from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.releases.judge import retry_if_unwell
-from orch_manager.state import task_states
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.routes import note_last_route
@@ -39,6 +38,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.limits import stack_size_problems
+from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import is_paused_by_failure
@@ -274,7 +274,7 @@ class DeploymentPlanner:
         self._review(edited)
         self._result.updates.append(edited)
         fields = field_changes(current.spec, spec, self._network_names)
-        in_place = edited.spec_version == current.spec_version or task_states.only_limits_differ(current.spec, spec)
+        in_place = edited.spec_version == current.spec_version or effects.only_limits_differ(current.spec, spec)
         replaces = (is_job(current) and not is_scheduled(edited)) or not in_place
         placement = [change for change in fields if change.path.startswith(("deploy.placement", "platform"))]
         if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:

@@ -8,11 +8,11 @@ from typing import Any
 from orch_manager.control.stacks.changes import field_changes, route_changes
 from orch_manager.control.stacks.kept_secrets import as_restored
 from orch_manager.control.stacks.snapshots import content_ids, snapshot
-from orch_manager.state import task_states
 from orch_manager.state.stack_versions import rollback_target
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
+from orch_model.services import effects
 from orch_model.services.releases import version_has_run
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import ApplyStackRequest, DiffStackRequest, DiffStackResponse, ObjectChange
@@ -97,8 +97,8 @@ def _changes(kind: Any, old: StackVersion, new: StackVersion) -> Iterator[Object
             continue
         else:
             change.fields.extend(field_changes(before[name], after[name]))
-            if kind is Service and task_states.needs_new_tasks(before[name], after[name]):
-                in_place = task_states.only_limits_differ(before[name], after[name]) or after[name].HasField("schedule")
+            if kind is Service and effects.needs_new_tasks(before[name], after[name]):
+                in_place = effects.only_limits_differ(before[name], after[name]) or after[name].HasField("schedule")
                 change.change = control.CHANGE_KIND_UPDATE if in_place else control.CHANGE_KIND_REPLACE
         yield change
 

@@ -7,22 +7,24 @@ from typing import Final
 from orch_manager.control_loops.orchestrator import schedules
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.releases.promotion import with_canary_promoted
-from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import drop_what_needs_routes, note_last_route
 from orch_manager.store.schema import copy_of
 from orch_model.enums import enum_word
 from orch_model.ingress.syntax import route_name
+from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_standalone
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, can_roll_back, is_paused_by_failure, spec_has_run
 from orch_model.services.verdict import start_trial, start_trial_of_count
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import CAUSE_RESTARTING, RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED, Service
+from orch_proto.options_pb2 import EFFECT_MOVES, EFFECT_REROUTES
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus
 from orch_rpc.errors import FailedPrecondition
 
+_CARRIED_OVER: Final = effects.SETTINGS | {EFFECT_REROUTES}
 _RESUMED: Final = {
     UpdateState.UPDATE_STATE_PAUSED: UpdateState.UPDATE_STATE_UPDATING,
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
@@ -45,9 +47,9 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
         return edited
     state = service.update_status.state
     has_previous = service.HasField("previous_spec")
-    new_tasks = task_states.needs_new_tasks(service.spec, spec)
-    rolls = new_tasks or service.spec.task.placement != spec.task.placement
-    is_reverting = new_tasks and has_previous and not task_states.needs_new_tasks(service.previous_spec, spec)
+    new_tasks = effects.needs_new_tasks(service.spec, spec)
+    rolls = new_tasks or EFFECT_MOVES in effects.lasting_effects(service.spec, spec)
+    is_reverting = new_tasks and has_previous and not effects.needs_new_tasks(service.previous_spec, spec)
     edited.highest_spec_version = max(service.spec_version, service.previous_spec_version, service.highest_spec_version)
     if is_reverting:
         edited.spec_version = service.previous_spec_version  # slots that still run that version keep their tasks
@@ -74,14 +76,14 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     if is_reverting and service.waits_for:
         edited.waits_for = ""  # the desired version is already running
-    elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
+    elif (new_tasks and not effects.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
     return edited
 
 
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
     """Lets a return to the stable version keep its tasks, although the canaries have been restarted."""
-    if has_canary(service) and task_states.is_same_program(service.previous_spec, spec):
+    if has_canary(service) and effects.is_same_program(service.previous_spec, spec):
         spec = copy_spec(spec)
         spec.task.force_update = service.previous_spec.task.force_update
     return spec
@@ -93,7 +95,7 @@ def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> Can
     def differs(other: ServiceSpec) -> bool:
         restarted = copy_spec(other)
         restarted.task.force_update = spec.task.force_update
-        return task_states.needs_new_tasks(restarted, spec) and not task_states.only_limits_differ(restarted, spec)
+        return effects.needs_new_tasks(restarted, spec) and not effects.only_limits_differ(restarted, spec)
 
     spec = edited.spec
     if has_canary(service) and edited.spec_version == service.previous_spec_version:
@@ -124,18 +126,21 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
 def _set_rollback_target(edited: Service, service: Service) -> None:
     """Keeps the last spec that ran as the previous one of `edited`, which already has its new spec."""
     old, new, previous = service.spec, edited.spec, service.previous_spec
-    is_release = not task_states.is_same_program(old, new)
+    is_release = not effects.is_same_program(old, new)
     edited.scaled = service.scaled if new.mode == old.mode else not is_release
     has_run, has_target = spec_has_run(service), can_roll_back(service)
     if is_release:
-        is_returning = has_target and not has_run and task_states.is_same_program(previous, new)
+        is_returning = has_target and not has_run and effects.is_same_program(previous, new)
         edited.has_run = is_returning
         becomes_previous = has_run or is_returning or not service.HasField("previous_spec")
         # The first spec of a service has no update to finish. It counts unless it is known to have failed.
         has_failed = service.outcome in (RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED)
         has_failed |= service.trial.cause == CAUSE_RESTARTING
         never_ran = is_returning or (has_failed and not has_run)
-    elif service.HasField("previous_spec") and not task_states.is_same_program(previous, old):
+    elif _is_rollback_step(old, new) and has_run and service.update_status.state not in UNFINISHED:
+        # A change in place can break a service too. Undoing it must not bring back an older program.
+        becomes_previous, never_ran = True, False
+    elif service.HasField("previous_spec") and _is_rollback_step(previous, old):
         if has_run:  # otherwise the change is part of the unfinished update
             _carry_over(old, new, edited.previous_spec)
         return
@@ -149,25 +154,29 @@ def _set_rollback_target(edited: Service, service: Service) -> None:
         edited.previous_never_ran = never_ran
 
 
+def _is_rollback_step(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Returns whether two specs differ in more than what `_carry_over` keeps."""
+    return bool(effects.lasting_effects(old, new) - _CARRIED_OVER)
+
+
 def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    """Repeats a change of labels, replicas, routes or other settings in the rollback target, so that it stays."""
+    """Repeats a change of settings or routes in the rollback target, so that it stays."""
+    for path, effect in effects.changes(old, new).items():
+        # Labels and routes are merged entry by entry, because the release may have changed other entries.
+        if path == "annotations":
+            _carry_over_labels(old, new, target)
+        elif path == "endpoint.routes":
+            _carry_over_routes(old, new, target)
+        elif effect in _CARRIED_OVER:
+            effects.copy_field(new, target, path)
+    drop_what_needs_routes(target)
+
+
+def _carry_over_labels(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
     before, after, labels = old.annotations.labels, new.annotations.labels, target.annotations.labels
     labels.update({key: value for key, value in after.items() if before.get(key) != value})
     for key in before.keys() - after.keys():
         labels.pop(key, None)
-    for name in ("mode", "update", "rollback"):
-        if getattr(old, name) != getattr(new, name):
-            getattr(target, name).CopyFrom(getattr(new, name))
-    if old.idle_after_ms != new.idle_after_ms:
-        target.idle_after_ms = new.idle_after_ms
-    for optional in ("canary", "autoscale", "schedule"):
-        if getattr(old, optional) != getattr(new, optional):
-            target.ClearField(optional)
-            if new.HasField(optional):
-                getattr(target, optional).CopyFrom(getattr(new, optional))
-    if old.endpoint.routes != new.endpoint.routes:
-        _carry_over_routes(old, new, target)
-    drop_what_needs_routes(target)
 
 
 def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
@@ -233,7 +242,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
 def rollback_spec(service: Service) -> ServiceSpec:
     """Returns the previous spec. The current replica count is kept unless it is the only difference."""
     spec = copy_spec(service.previous_spec)
-    if task_states.is_same_program(spec, service.spec):
+    if effects.is_same_program(spec, service.spec):
         spec.task.force_update = service.spec.task.force_update  # a restart cannot be undone
     spec.mode.CopyFrom(service.spec.mode)
     if spec == service.spec:

@@ -23,7 +23,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.control_loops.orchestrator.slots import Slots, with_versions, without_stable_tasks
 from orch_manager.state import task_states
-from orch_model.services import restart
+from orch_model.services import effects, restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.pods import keeps_partner, partner_of
@@ -334,7 +334,7 @@ def _can_resize_in_place(slots: Slots, task: Task) -> bool:
         and task.id not in slots.misplaced
         and service.HasField("previous_spec")
         and task.spec_version == service.previous_spec_version
-        and task_states.only_limits_differ(service.previous_spec, service.spec)
+        and effects.only_limits_differ(service.previous_spec, service.spec)
     )
 
 
