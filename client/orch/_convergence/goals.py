@@ -18,6 +18,7 @@ from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
 from orch_model.services.moves import ARRIVING, QUEUED, describe, is_moving
+from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_on_node, is_up_to_date
 from orch_proto import defaults
 from orch_proto.control_pb2 import PlannedMove
@@ -110,7 +111,7 @@ class DrainGoal(Goal):
         found = {each.name: replace(each, unfinished=False) for each in progress}
         for service in services:
             name = _name(service)
-            left = [task for task in tasks[service.id] if task.node_id in self._node_ids and is_on_node(task)]
+            left = [task for task in state.tasks_of(service.id) if task.node_id in self._node_ids and is_on_node(task)]
             if (left := [task for task in left if task.node_id not in state.down]) and not service.fault:
                 # In a handover, the delay is that of the replacement.
                 reason = found[name].reason if all(task.handover_since_unix_ms for task in left) else ""
@@ -136,8 +137,11 @@ class DrainGoal(Goal):
         service.spec.ClearField("depends_on")
         service.spec.ClearField("schedule")
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
-        if has_canary(stored) and not is_global(stored) and canary_count(stored, desired_tasks(stored) or 0)[1]:
+        replicas = desired_tasks(stored) or 0
+        if has_canary(stored) and not is_global(stored) and canary_count(stored, replicas)[1]:
+            # Additional canaries share the slots of the stable tasks. Here they count as further replicas.
             service.spec.mode.replicated.replicas *= 2
+            tasks = [_in_slot(task, task.slot + replicas) if is_current(task, stored) else task for task in tasks]
         if is_global(stored):
             tasks = [task for task in tasks if task.node_id in self._node_ids]
         if not _refills_slots(stored):
@@ -212,6 +216,12 @@ def _as_current(task: Task, service: Service) -> Task:
     task = copy.deepcopy(task)
     task.spec.placement.CopyFrom(service.spec.task.placement)
     task.spec_version = service.spec_version
+    return task
+
+
+def _in_slot(task: Task, slot: int) -> Task:
+    task = copy.deepcopy(task)
+    task.slot = slot
     return task
 
 

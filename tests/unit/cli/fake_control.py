@@ -24,6 +24,7 @@ from orch_cli.output.waiting import EXIT_STATUS
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
 from orch_model.services.task_counts import count_tasks
+from orch_model.services.verdict import Evidence, judge
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult
@@ -39,6 +40,7 @@ from orch_proto.types_pb2 import (
 )
 from orch_rpc.errors import FailedPrecondition, NotFound
 from orch_rpc.servers import new_server, start_on_unix_socket, stop
+from orch_support.clock import now_unix_ms
 
 _FIELDS = {
     OBJECT_KIND_NODE: "node",
@@ -76,6 +78,16 @@ class FakeControl(ControlServicer):
         self.objects[kind][item.id] = copied
         action = control.WATCH_ACTION_CREATED if new else control.WATCH_ACTION_UPDATED
         self.notify(action, wrap(kind, item))
+        if kind in (OBJECT_KIND_SERVICE, OBJECT_KIND_TASK):
+            self._judge()
+
+    def _judge(self) -> None:
+        for service in self.services():
+            tasks = [task for task in self.objects[OBJECT_KIND_TASK].values() if task.service_id == service.id]
+            verdict = judge(Evidence(service, tasks, lambda _: False, now_unix_ms()))
+            if (verdict.outcome, verdict.cause) != (service.outcome, service.trial.cause):
+                service.outcome, service.trial.cause = verdict.outcome, verdict.cause
+                self.notify(control.WATCH_ACTION_UPDATED, wrap(OBJECT_KIND_SERVICE, service))
 
     def drop(self, kind: int, identifier: str) -> None:
         """Removes an object and notifies the watchers."""
