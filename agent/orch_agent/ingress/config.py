@@ -56,11 +56,11 @@ _FORWARDED: Final = "".join(
 _FORGEABLE_HEADERS: Final = "|".join(
     pattern.replace("-", "[^a-z0-9]")
     for pattern in (
-        "(x-)?(original-)?forwarded.*",
-        "(.*-)?(client|real|connecting|originating|remote|user|socket)-?ip(v6)?",
-        "(x-)?remote-addr|x-proxyuser-ip|x-envoy-(external-address|internal)",
-        "cf-(pseudo-ipv4|visitor)|cloudfront-(viewer-address|forwarded-proto)",
-        "x-(url-)?scheme|front-end-https|x-(original-)?host",
+        "(.*-)?forwarded.*|x-(forward|original)-(for|proto)|(x-)?coming-from",
+        "(.*-)?(client|real|true|source|connecting|connection|original|originating|remote|user|socket)-?ip(v[46])?",
+        "(.*-)?(client|real|remote)-(ip-)?(addr|address)|(x-)?remote-host",
+        "x-proxyuser-ip|x-envoy-(external-address|internal)|cf-(pseudo-ipv4|visitor)|cloudfront-viewer-address",
+        "x-(url-)?scheme|front-end-https|x-arr-ssl|x-(original-)?host",
         "proxy",
     )
 )

@@ -264,7 +264,10 @@ async def test_no_spelling_of_a_header_forges_the_client(rig: Rig) -> None:
     forged = dict.fromkeys(("X.Forwarded.For", "x~forwarded-host", "X.Real_IP"), "x")
     forged |= dict.fromkeys(("True-Client-IP", "true_client_ip", "Proxy", "Client-IP", "CF-Connecting-IP"), "x")
     forged |= dict.fromkeys(("X-Cluster-Client-IP", "Forwarded-For", "X-Original-Forwarded-For", "X-Scheme"), "x")
-    kept = dict.fromkeys(("x-client-id", "x-client-ip-country", "x-proxy-token", "x-zip"), "x")
+    forged |= dict.fromkeys(("X-Vercel-Forwarded-For", "X-Nf-Client-Connection-Ip", "X-Client-Address"), "x")
+    forged |= dict.fromkeys(("HTTP_X_FORWARDED_FOR", "X-True-IP", "X-Source-IP", "X-Original-Remote-Addr"), "x")
+    forged |= dict.fromkeys(("X-Original-For", "X-Forward-For", "Remote-Host", "X-Coming-From", "X-ARR-SSL"), "x")
+    kept = dict.fromkeys(("x-client-id", "x-user-address", "x-client-ip-country", "x-proxy-token", "x-zip"), "x")
     assert (await rig.ask("shop.test/", kept)).seen["headers"] == plain | kept
     for headers in (forged, {"Connection": "X-Forwarded-For"}, {"Connection": "upgrade", "Upgrade": "H2C"}):
         seen = (await rig.ask("shop.test/", headers)).seen["headers"]
