@@ -70,11 +70,14 @@ class BuildServer:
         self._socket = path
 
     def _build_settings(self, *, for_admin: bool) -> dict[str, str]:
+        def allows(privilege: str) -> bool:
+            return for_admin and not privileges.first_denied(self._denied, [privilege])
+
         return {
             **self._static_settings,
             "overlay_port": str(self._overlay_port() or defaults.DATA_PATH_PORT),
-            "allows_privileged": "yes" if for_admin and privileges.PRIVILEGED not in self._denied else "",
-            "allows_host_network": "yes" if for_admin and privileges.HOST_NETWORK not in self._denied else "",
+            "allows_privileged": "yes" if allows(privileges.PRIVILEGED) else "",
+            "allows_host_network": "yes" if allows(privileges.HOST_NETWORK) else "",
         }
 
     async def run(self) -> None:

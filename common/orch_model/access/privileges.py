@@ -84,7 +84,10 @@ KNOWN_PRIVILEGES: Final = ", ".join(
     ]
 )
 #: The advice for a privilege that a node denies.
-HOW_TO_LIFT: Final = "leave that out, or remove the rule from the node's ORCHD_DENY or --deny and restart its orchd"
+HOW_TO_LIFT: Final = (
+    "leave that out, or remove the rule from the node's ORCHD_DENY or --deny and restart its orchd "
+    "(every rule also denies privileged)"
+)
 #: Mount options that reach beyond the named device: to a second device, or to the whole node.
 _UNSAFE_DISK_OPTIONS: Final = (
     "device=", "journal_dev=", "journal_path=", "logdev=", "rtdev=", "errors=panic", "fatal_errors=panic",
@@ -198,8 +201,13 @@ def first_denied(denied: Collection[str], requested: Iterable[str]) -> str:
     """Returns the first privilege that a node's ``--deny`` rules refuse, or an empty string.
 
     A denied path can be neither read nor written. Nor can the directories above it be mounted, which would expose it.
+    A privileged task can help itself to anything, and one with device rules to any device.
     """
     for privilege in requested:
+        if privilege == PRIVILEGED and denied:
+            return privilege
+        if privilege == DEVICE_RULES and any(rule.startswith((DEVICE, GPUS, CDI)) for rule in denied):
+            return privilege
         wanted = _writable(privilege)
         if any(covers(rule, wanted) or covers(wanted, rule) for rule in map(_writable, denied)):
             return privilege

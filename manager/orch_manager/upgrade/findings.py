@@ -65,7 +65,7 @@ def _deny_rule(reader: StoreReader, ended: EndedDenyRule) -> Iterator[UpgradeFin
         return
     advice = (
         f"Run `orchd --deny {shlex.quote(ended.rule)}` there: with `sudo systemctl edit orchd`, add the rule to "
-        '`Environment="ORCHD_DENY=RULE RULE"`, and restart orchd.'
+        '`Environment="ORCHD_DENY=RULE RULE"`, and restart orchd. A node with any rule starts no privileged task.'
     )
     if ended.exceptions:
         advice += f" That also denies {', '.join(ended.exceptions)}, which was an exception."

@@ -76,6 +76,10 @@ def test_a_wider_request_does_not_evade_a_denial() -> None:
     """It would include what is denied."""
     for rule, wider in (("cap:SYS_ADMIN", "cap:ALL"), ("device:/dev/sda", "device:/dev"), ("bind-ro:/a/b", "bind:/a")):
         assert privileges.first_denied([rule], ["gpus", wider]) == wider
+    for rule in ("cap:SYS_ADMIN", "device:/dev/sda", "seccomp", "gpus", "bind:/srv", "host-pid"):
+        assert privileges.first_denied([rule], ["privileged"])
+        assert bool(privileges.first_denied([rule], ["device-rules"])) == (rule in ("device:/dev/sda", "gpus"))
+        assert not privileges.first_denied(["privileged"], [rule])
 
 
 def test_denials_come_from_options_and_the_environment(
