@@ -129,26 +129,24 @@ class Stacks(Objects[Stack]):
         request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         images = Images(self._connection)
         builds = await images.needed_builds(loaded.builds, always=build)
-        refusal = FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")
         if confirm is not None and (risky := await self._build_grants(builds)) and not confirm(risky):
-            raise refusal
+            raise _not_granted(request)
         await images.build_and_deliver(builds, always=True, on_progress=on_build)
         spec, deadline_s = request.spec, time.monotonic() + timeout_s
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
-        request.confirm_grants = confirm is not None
         request.if_version, request.if_absent = if_version or 0, if_version == 0
-        response = await self._apply(request, deadline_s)
-        if confirm is not None and (risky := [grant for grant in response.grants if grant.needs_confirmation]):
-            left_s = deadline_s - time.monotonic()
-            if not confirm(risky):
-                raise refusal
-            request.confirm_grants = False
-            response = await self._apply(request, time.monotonic() + left_s)
+        response = await self._apply_confirmed(request, deadline_s, confirm)
         return deployment_of(spec.name, response, started_at_unix_ms)
 
     async def rollback(
-        self, stack: str | Deployment, *, to: int = 0, force: bool = False, if_version: int = 0
+        self,
+        stack: str | Deployment,
+        *,
+        to: int = 0,
+        force: bool = False,
+        if_version: int = 0,
+        confirm: Callable[[Sequence[Grant]], bool] | None = None,
     ) -> Deployment:
         """Deploys an earlier version again, with its images, secrets and configs. Wait for it as for a deploy.
 
@@ -159,6 +157,7 @@ class Stacks(Objects[Stack]):
             to: a version from `history`. By default, the last one that ran before the current one.
             force: also restore a version that never ran.
             if_version: the version that the stack must be at.
+            confirm: as in `deploy`.
 
         Raises:
             NotFound: there is no such stack or version.
@@ -178,7 +177,7 @@ class Stacks(Objects[Stack]):
         with suppress(NotFound, Unavailable):  # applying reports these
             specs = [spec for version in await self.history(name) for spec in version.spec.services]
             await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
-        response = await self._apply(request, time.monotonic() + APPLY_TIMEOUT_S)
+        response = await self._apply_confirmed(request, time.monotonic() + APPLY_TIMEOUT_S, confirm)
         return deployment_of(name, response, started_at_unix_ms)
 
     async def plan_rollback(self, name: str, *, to: int = 0, force: bool = False) -> PlanStackResponse:
@@ -380,6 +379,22 @@ class Stacks(Objects[Stack]):
                 f"update that stack with --stack {old}, or create a second one with --stack {new}",
             )
 
+    async def _apply_confirmed(
+        self, request: ApplyStackRequest, deadline_s: float, confirm: Callable[[Sequence[Grant]], bool] | None
+    ) -> ApplyStackResponse:
+        request.confirm_grants = confirm is not None
+        response = await self._apply(request, deadline_s)
+        risky = [grant for grant in response.grants if grant.needs_confirmation]
+        if confirm is None or not risky:
+            return response
+        left_s = deadline_s - time.monotonic()
+        if not confirm(risky):
+            raise _not_granted(request)
+        request.confirm_grants = False
+        if response.restored_version:  # The default target may have changed during the question.
+            request.rollback.to_version = response.restored_version
+        return await self._apply(request, time.monotonic() + left_s)
+
     async def _apply(self, request: ApplyStackRequest, deadline_s: float) -> ApplyStackResponse:
         """Applies the stack, retrying if no manager is available or the response was lost.
 
@@ -419,3 +434,7 @@ async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, regis
     for problem in stack_size_problems(request.spec):
         raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
     return request
+
+
+def _not_granted(request: ApplyStackRequest) -> FailedPrecondition:
+    return FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")

@@ -43,6 +43,9 @@ def test_root_is_confirmed_once(clean: Playground) -> None:
     clean.orch("exec", "mon_agent", "touch", "/data/file")
     assert Path(file).with_name("data").joinpath("file").exists()
     assert "host-pid for mon_agent" in str(records(clean, "method=Control/ApplyStack"))
+    clean.deploy("mon", STACK % "")
+    assert "add --grant" in clean.orch("stack", "rollback", "mon", ok=False).stderr
+    assert "host-pid" in clean.orch("stack", "rollback", "mon", "--grant").stdout
 
 
 def test_a_read_only_root_serves_monitoring(clean: Playground) -> None:

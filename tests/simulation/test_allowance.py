@@ -165,3 +165,17 @@ async def test_what_every_node_denies_is_refused_at_once(cluster: TeamCluster) -
         for write in writes(cluster, LOCAL, web(f"task {{container {{{CONTAINERS[what]}}}}}")):
             with pytest.raises(PolicyRefusal, match=f"asks for {what}, and no node allows that"):
                 await write
+
+
+@with_teams
+async def test_a_rollback_asks_before_it_restores_root(cluster: TeamCluster) -> None:
+    """Nothing changes until an administrator has confirmed it."""
+    spec = service("agent", 1, stack="infra")
+    for is_privileged in (True, False):
+        spec.task.container.privileges.privileged = is_privileged
+        await cluster.deploy(LOCAL, stack(spec, name="infra"))
+        await asyncio.sleep(30)
+    for asks in (True, False):
+        response = await cluster.deploy(LOCAL, StackSpec(name="infra"), rollback={}, confirm_grants=asks)
+        assert response.grants[0].needs_confirmation
+        assert cluster.stored("infra_agent").task.container.privileges.privileged != asks

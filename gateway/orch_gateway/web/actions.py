@@ -121,7 +121,7 @@ async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
     force = any(version.number == number and not version_has_run(version) for version in versions)
     plan = await stacks.plan_rollback(target.name, to=number, force=force)
     number = plan.restored_version
-    command = ["stack", "rollback", target.name, "--to", str(number), *_flags(force=force)]
+    command = ["stack", "rollback", target.name, "--to", str(number), *_flags(force=force, grant=bool(_risky(plan)))]
     run = partial(stacks.rollback, target.name, to=number, force=force, if_version=target.version)
     risks = [f"version {number} never ran"] if force else []
     return _Proposal(command, plan, run, risks + _risky(plan), {"version": number})

@@ -75,6 +75,7 @@ def _configure_rollback(parser: argparse.ArgumentParser) -> None:
         "--to", type=version_number, default=0, metavar="VERSION", help="default: the last version that ran"
     )
     parser.add_argument("--force", action="store_true", help="also restore a version that never ran")
+    parser.add_argument("--grant", action="store_true", help="restore privileges that amount to root without asking")
     add_wait_options(parser)
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
@@ -146,7 +147,10 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
     """Deploys a version from the stack's history and waits for it to converge."""
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
-        deployment = await cluster.stacks.rollback(arguments.stack, to=arguments.to, force=arguments.force)
+        confirm = None if arguments.grant else partial(_confirm, arguments.stack, waiter)
+        deployment = await cluster.stacks.rollback(
+            arguments.stack, to=arguments.to, force=arguments.force, confirm=confirm
+        )
         status = await _roll_back(cluster, deployment, waiter, arguments)
         return status or await waiter.wait_for_routes(cluster, deployment.name)
 

@@ -204,6 +204,7 @@ class StackApi:
                 if_version=request.if_version,
                 request_id=request.request_id,
                 logins=request.logins,
+                confirm_grants=request.confirm_grants,
             )
             check_again(self._store, completed)
             return completed, version
