@@ -526,6 +526,7 @@ class Cluster(_message.Message):
     FAULT_FIELD_NUMBER: _builtins.int
     TEAMS_FIELD_NUMBER: _builtins.int
     UPGRADE_NOTES_FIELD_NUMBER: _builtins.int
+    FORMER_TEAMS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unlock_key: _builtins.bytes
     """Set while autolock is on. Only `Control.GetUnlockKey` and `Control.UnlockKey` return it."""
@@ -563,6 +564,10 @@ class Cluster(_message.Message):
     def upgrade_notes(self) -> Global___UpgradeNotes:
         """Never in responses."""
 
+    @_builtins.property
+    def former_teams(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of removed teams. A new team with one of them gets what is still marked with it. Never in responses."""
+
     def __init__(
         self,
         *,
@@ -581,10 +586,11 @@ class Cluster(_message.Message):
         fault: _builtins.str = ...,
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
         upgrade_notes: Global___UpgradeNotes | None = ...,
+        former_teams: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec", "upgrade_notes", b"upgrade_notes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1826,7 +1832,7 @@ class Network(_message.Message):
 
     @_builtins.property
     def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The stacks and services that were guests in 0.1.0 and have no team, as prefixes. Their names stay confined."""
+        """The stacks and services that were guests and have no team now, as prefixes. Their names stay confined."""
 
     def __init__(
         self,

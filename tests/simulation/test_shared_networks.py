@@ -116,3 +116,18 @@ def test_a_guest_gets_no_static_address_of_others() -> None:
                     await deploy(cluster, shop(address="10.9.0.6"), caller)
 
     run(scenario())
+
+
+def test_the_services_of_a_removed_team_stay_guests() -> None:
+    """Its members chose their aliases, which would otherwise capture the names of the network's owner."""
+
+    async def scenario() -> None:
+        async with deployed(proxy(), shop()) as cluster:
+            await cluster.set_team(networks=[PUBLIC])
+            await call_as(cluster, LOCAL, "RemoveTeam", control.RemoveTeamRequest(name="shop", force=True))
+            await cluster.deploy(proxy(label="2"))
+            assert guests(cluster) == [False, False, True]
+            request = control.GetRequest(kind=OBJECT_KIND_NETWORK, reference=PUBLIC)
+            assert "shop" not in str(await call_as(cluster, LOCAL, "Get", request))
+
+    run(scenario())

@@ -16,7 +16,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Secret, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, Team
 from orch_rpc.callers import LOCAL
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate, PermissionDenied, PolicyRefusal
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfDate, PermissionDenied, PolicyRefusal
 from simulation.cluster import service, stack
 from simulation.team_rig import DEPLOYER, TeamCluster
 from simulation.virtual_time import run
@@ -239,6 +239,31 @@ async def test_no_socket_of_a_team_passes_to_the_administrators(cluster: TeamClu
     assert "review" in (await remove_team(cluster)).warnings[0]
     with pytest.raises(FailedPrecondition, match="no previous"):
         await cluster.update(LOCAL, "shop_b", rollback=True)
+    with pytest.raises(NotFound, match="no version 1"):
+        await cluster.deploy(LOCAL, stack(), rollback={"to_version": 1})
+
+
+@simulated
+async def test_a_new_team_inherits_nothing_unasked(cluster: TeamCluster) -> None:
+    """Events, build caches and anonymous volumes carry only the name of their team."""
+    await set_team(cluster)
+    await remove_team(cluster)
+    with pytest.raises(FailedPrecondition, match="an earlier team shop"):
+        await set_team(cluster)
+    await set_team(cluster, adopt=True)
+
+
+@simulated
+async def test_a_shared_network_does_not_change_its_owner_silently(cluster: TeamCluster) -> None:
+    """Its owner can capture the guests' names. The share outlasts the network."""
+    await cluster.create(LOCAL, network={"annotations": {"name": "shop_net"}})
+    await set_team(cluster, "blog", networks=["shop_net"])
+    await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=types.OBJECT_KIND_NETWORK, reference="shop_net"))
+    await asyncio.sleep(10)
+    with pytest.raises(FailedPrecondition, match="network shop_net"):
+        await set_team(cluster)
+    assert "network shop_net, which team blog may join" in str((await set_team(cluster, adopt=True)).warnings)
+    assert not (await set_team(cluster, adopt=True)).warnings
 
 
 @simulated

@@ -9,6 +9,7 @@ Each check resolves references exactly as its handler does. Handlers that resolv
 from __future__ import annotations
 
 import contextvars
+import shlex
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
@@ -169,7 +170,9 @@ class TeamScope:
             is_anonymous = request.call.HasField("volume_prune") or creator_key(request.call.volume_remove.name)
             if not is_anonymous or request.call.volume_prune.all:
                 why = "members of a team may remove only the anonymous volumes of its containers"
-                raise PermissionDenied("cannot remove named volumes", why, "ask an admin", denial=Denial.SCOPE)
+                name = shlex.quote(request.call.volume_remove.name or "NAME")
+                advice = f"leave out -v of compose down or --all of prune, or have an admin run: orch volume rm {name}"
+                raise PermissionDenied("cannot remove named volumes", why, advice, denial=Denial.SCOPE)
         if request.call.HasField("volume_create"):
             call = request.call.volume_create
             spec = VolumeSpec(annotations=Annotations(name=call.name, labels=call.labels), driver_options=call.options)

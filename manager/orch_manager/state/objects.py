@@ -33,7 +33,9 @@ def is_guest(reader: StoreReader, service: Service, network: Network) -> bool:
     """Returns whether a team's service is on another owner's network, so that its names there are not trusted."""
     if service.team:
         return service.team != network.team and not network.spec.ingress
-    # The guests of 0.1.0 have no team before the conversion, and some never get one.
+    if service.stack_id and service.stack_id == network.stack_id:
+        return False
+    # A guest has no team if that has been removed, or if it is from 0.1.0 and has not got one.
     stack = reader.get(Stack, service.stack_id)
     name = stack.annotations.name if stack else service.spec.annotations.name
     return any(prefix_covers(prefix, name) for prefix in (*network.shared_with, *network.formerly_shared_with))

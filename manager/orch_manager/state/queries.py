@@ -102,7 +102,11 @@ def redacted(item: StoreObject) -> Object:
         copied.ClearField("page_sessions")
         copied.ClearField("teams")
         copied.ClearField("upgrade_notes")
+        copied.ClearField("former_teams")
         view = copied
+    elif isinstance(item, Network) and item.formerly_shared_with:
+        view = copy_of(item)
+        view.ClearField("formerly_shared_with")
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)
         for version in [copied_stack.current, *copied_stack.history]:

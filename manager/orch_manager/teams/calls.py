@@ -10,7 +10,7 @@ from typing import Final
 from orch_manager.admission.allowance import Excess, describe_excesses
 from orch_manager.admission.neighbours import reliance_warnings
 from orch_manager.admission.quotas import check_new_quota, requested_usage
-from orch_manager.state.owners import all_teams, team_of
+from orch_manager.state.owners import all_teams, owner_by_name, team_of
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name
 from orch_manager.store.schema import copy_of
@@ -27,6 +27,7 @@ from orch_manager.teams.transfers import (
     Named,
     describe_object,
     free_reserved_names,
+    guest_names,
     has_owners_socket,
     reserve,
     set_owner,
@@ -47,7 +48,7 @@ from orch_model.services.task_counts import down_nodes
 from orch_proto import defaults
 from orch_proto.control_pb2 import RemoveTeamRequest, SetTeamRequest, TeamChange, TeamSummary
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
-from orch_proto.specs_pb2 import ServiceSpec, Team
+from orch_proto.specs_pb2 import Team
 from orch_rpc.access import is_admin
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfDate
@@ -93,7 +94,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     if not request.force:
         _check_narrowing(old, team, what)
     change = TeamChange(warnings=_check_risks(team, old, what, force=request.force))
-    warned = reliance_warnings(transaction, _admin_specs(transaction))
+    warned = set(_reliances(transaction, team.name))
     known_problems = _problems(transaction)
     if request.adopt:
         change.transferred.extend(_adopt(transaction, team, request.kept, what))
@@ -115,9 +116,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     for name in set(team.networks) - set(old.networks):
         for network in transaction.find(Network, name=name):
             transaction.update(copy_of(network))  # tells the team's watches of it
-    change.warnings.extend(
-        text for text in reliance_warnings(transaction, _admin_specs(transaction)) if text not in warned
-    )
+    change.warnings.extend(text for text in _reliances(transaction, team.name) if text not in warned)
     change.warnings.extend(_link_warnings(old, team))
     return change
 
@@ -140,15 +139,17 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
         advice = "remove them first, or add --force to give them to the administrators"
         raise FailedPrecondition(what, f"it has {_listed(map(describe_object, running))}", advice)
     services = transaction.find(Service, team=name)
+    _distrust_leftovers(transaction, name)
     change = TeamChange(transferred=_transfer(transaction, owned, ADMINISTRATORS, what))
     if running:
         change.warnings.append(
             f"no allowance limits the services of team {name} now, and its members chose their images and settings: "
-            "review them before you change them or roll them back"
+            "review them before you change them; the earlier versions of its stacks have been dropped"
         )
     change.warnings.extend(_link_warnings(team_of(transaction, name), Team()))
     cluster = transaction.edit(Cluster, cluster_of(transaction).id)
     del cluster.teams[name]
+    cluster.former_teams[:] = sorted({*cluster.former_teams, name})
     transaction.update(cluster)
     for service in services:
         if socket_access(service.previous_spec.task.container):  # It would now read the whole cluster.
@@ -159,13 +160,30 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
     return change
 
 
+def _distrust_leftovers(transaction: Transaction, team: str) -> None:
+    """Keeps a team's services guests on others' networks, and drops the history that only its allowance held back."""
+    for network_id, names in guest_names(transaction, transaction.find(Service, team=team)).items():
+        network = transaction.edit(Network, network_id)
+        network.formerly_shared_with[:] = sorted(names.union(network.formerly_shared_with))
+        transaction.update(network)
+    for stack in map(copy_of, transaction.find(Stack, team=team)):
+        stack.ClearField("history")
+        transaction.update(stack)
+
+
 def _members(reader: StoreReader, name: str) -> list[str]:
     team = team_of(reader, name)
     return sorted(user.name for user in cluster_of(reader).users if stated_team({name: team}, user.team))
 
 
-def _admin_specs(reader: StoreReader) -> list[ServiceSpec]:
-    return [service.spec for service in reader.all(Service) if not service.team and not service.pending_delete]
+def _reliances(reader: StoreReader, team: str) -> Iterator[str]:
+    """Describes where the administrators rely on any team, and other teams on this one."""
+    specs = [service.spec for service in reader.all(Service) if not service.team and not service.pending_delete]
+    yield from reliance_warnings(reader, specs)
+    for guest in all_teams(reader).values():
+        for name in guest.networks:
+            if guest.name != team and owner_by_name(reader, Network, name) == team:
+                yield f"the members of team {team} control network {name}, which team {guest.name} may join"
 
 
 def _check_quota(reader: StoreReader, team: Team, old: Team, what: str, *, adopt: bool) -> None:
@@ -240,8 +258,12 @@ def _link_warnings(old: Team, team: Team) -> Iterator[str]:
 
 
 def _existing(reader: StoreReader, team: str) -> set[str]:
-    """Describes what has a new team's names. Volumes and images need not have a record."""
+    """Describes what has a new team's names. Volumes, images and shared networks need not have a record."""
     found = {describe_object(item) for item in top_level_objects(reader) if starts_with_team(name_of(item), team)}
+    if team in cluster_of(reader).former_teams:
+        found.add(f"any events, images, build caches and anonymous volumes of an earlier team {team}")
+    shared = (name for other in all_teams(reader).values() for name in other.networks)
+    found.update(f"network {name}" for name in shared if starts_with_team(name, team))
     volumes = {item.volume for item in reader.all(VolumeCopy)}
     for service in reader.all(Service):
         volumes.update(volume_patterns(reader, service))

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from orch_manager.state.objects import referenced_ids, used_ids
+from orch_manager.state.objects import is_guest, referenced_ids, used_ids
 from orch_manager.state.owners import Owned
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
@@ -58,6 +58,17 @@ def set_owner(transaction: Transaction, item: Named, owner: str) -> None:
             edited = transaction.edit(type(part), part.id)
             edited.team = owner
             transaction.update(edited)
+
+
+def guest_names(reader: StoreReader, services: Iterable[Service]) -> dict[str, set[str]]:
+    """Returns the entries of `Network.formerly_shared_with` that keep services guests without a team, by network ID."""
+    guests: dict[str, set[str]] = {}
+    for service in services:
+        for task in (*active_templates(reader, service), service.previous_spec.task):
+            for network in filter(None, (reader.get(Network, each.target) for each in task.networks)):
+                if is_guest(reader, service, network):
+                    guests.setdefault(network.id, set()).add(name_of(reader.get(Stack, service.stack_id) or service))
+    return guests
 
 
 def has_owners_socket(reader: StoreReader, service: Service) -> bool:
