@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from compatibility.old_states import PRIVILEGED, OldState, mounts, socket
+from orch_manager.admission.allowance import Allowance
 from orch_manager.dispatcher import old_agents
 from orch_manager.state.objects import is_guest
 from orch_manager.state.owners import owner_by_name
@@ -23,6 +24,7 @@ from orch_model.compatibility import prefix_covers
 from orch_model.volumes.anonymous import anonymous_name
 from orch_proto.dispatcher_pb2 import AssignedPolicy
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Config, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -74,13 +76,35 @@ def test_a_team_gets_the_tightest_settings_and_no_privilege() -> None:
     state.service("infra_runner", **socket("deploy", "ci"))
     state.convert()
     team = state.teams["shop-eu"]
-    assert set(state.teams) == {"shop-eu", "idle", "blog", "wiki", "ci"}
+    assert set(state.teams) == {"shop-eu", "idle", "blog", "wiki", "ci", "reserved"}
+    assert format_ports(state.teams["reserved"]) == "8000-8049,8100-9000"
     assert (team.tasks, team.memory_bytes, format_ports(team)) == (5, 900, "8050-8099")
     assert (team.domains, team.networks, team.privileges) == (["*.shop.test"], ["proxy"], [])
     assert state.teams["idle"].HasField("tasks")
-    (finding,) = state.findings().values()
-    assert "the quota for shop* with its ports 8000-8099" in finding.cause
+    assert "the quota for shop*: it is divided" in state.findings()["rule/0"].cause
     assert not cluster_of(state).spec.ListFields()
+
+
+def test_a_common_quota_is_divided() -> None:
+    """Each team keeps what it uses, and gets an equal part of what is free."""
+    state = OldState("a-x", "a-y", quotas=[{"prefix": "a", "tasks": 10, "memory_bytes": 1000}])
+    for name, replicas in (("a-x_web", 6), ("a-other_web", 1)):
+        spec = state.service(name).spec
+        spec.mode.replicated.replicas, spec.task.resources.limits.memory_bytes = replicas, 100
+    assert state.convert() == {"a-x"}
+    quotas = {name: (team.tasks, team.memory_bytes) for name, team in state.teams.items()}
+    assert quotas == {"a-x": (7, 750), "a-y": (1, 150)}
+
+
+@pytest.mark.parametrize("prefix", ["team_a", "shop-test", "idle"])
+def test_reserved_ports_stay_reserved(prefix: str) -> None:
+    """If no team inherits them, one without members and objects holds them."""
+    state = OldState("shop", "blog", "reserved-a", quotas=[{"prefix": prefix, "ports": ports(8000, 8099)}])
+    state.service("reserved2_web")
+    assert not state.convert()
+    spec = ServiceSpec(endpoint={"ports": [{"published_port": 8099}, {"published_port": 8100}]})
+    assert [each.what for each in Allowance(state, "blog").excesses(spec)] == ["port 8099 of another team"]
+    assert ("team reserved3" in str(state.findings())) == (prefix != "idle")
 
 
 def test_disjoint_ports_allow_none() -> None:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import product
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, count, product
 
+from orch_manager.admission.quotas import requested_usage
 from orch_manager.state.queries import name_of
+from orch_manager.state.quotas import Usage
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.teams.stored_specs import active_templates
+from orch_manager.teams.transfers import top_level_objects
 from orch_model.access.allowance import format_ports
 from orch_model.access.privileges import covers, first_denied, is_covered, normalize
 from orch_model.access.task_access import SocketAccess, socket_access
-from orch_model.access.teams import TeamsByName, starts_with_team, stated_name, team_name_problem
+from orch_model.access.teams import TeamsByName, first_word, starts_with_team, stated_name, team_name_problem
 from orch_model.compatibility import USERNS_POLICY, prefix_covers
 from orch_proto import defaults
 from orch_proto.objects_pb2 import EndedDenyRule, Network, Node, Service, Stack
@@ -28,24 +31,67 @@ def sockets_of(reader: StoreReader, service: Service) -> set[SocketAccess]:
     return set(filter(None, (socket_access(task.container) for task in active_templates(reader, service))))
 
 
-def teams_of_prefixes(reader: StoreReader) -> list[Team]:
-    """Returns the teams with their allowances. Of overlapping prefixes, a user's wins, and then the wider one."""
+def _prefixes(reader: StoreReader) -> tuple[set[str], ...]:
     cluster = cluster_of(reader)
-    sources = (
+    return (
         {user.team for user in cluster.users},
         {access.team for service in reader.all(Service) for access in sockets_of(reader, service)},
         {quota.prefix for quota in cluster.spec.quotas},
         {grant.prefix for grant in cluster.spec.domain_grants},
         {prefix for network in reader.all(Network) for prefix in network.shared_with},
     )
+
+
+def teams_of_prefixes(reader: StoreReader) -> list[Team]:
+    """Returns the teams with their allowances. Of overlapping prefixes, a user's wins, and then the wider one."""
     teams: list[Team] = []
-    for prefix in (prefix for source in sources for prefix in sorted(source, key=lambda text: (len(text), text))):
+    for prefix in chain(*(sorted(source, key=lambda text: (len(text), text)) for source in _prefixes(reader))):
         name = stated_name(prefix)
         is_valid = not team_name_problem(name) and len(prefix) <= len(name) + 1
         is_taken = any(starts_with_team(name, team.name) or starts_with_team(team.name, name) for team in teams)
         if is_valid and not is_taken and len(teams) < defaults.TEAMS:
             teams.append(_team(reader, prefix))
+    for quota in cluster_of(reader).spec.quotas:
+        _divide(reader, quota, teams)
     return teams
+
+
+def _divide(reader: StoreReader, quota: Quota, teams: Sequence[Team]) -> None:
+    """Limits each team that a quota covered to what it uses, and an equal part of what is free."""
+    heirs = [team for team in teams if prefix_covers(quota.prefix, prefix_of(team))]
+    total = _usage(reader, quota.prefix)
+    for team in heirs:
+        used = _usage(reader, prefix_of(team))
+        for field in (name for name in ("tasks", "memory_bytes") if quota.HasField(name)):
+            free = max(getattr(quota, field) - getattr(total, field), 0)
+            share = min(getattr(used, field) + free // len(heirs), getattr(quota, field))
+            if not team.HasField(field) or share < getattr(team, field):
+                setattr(team, field, share)
+
+
+def _usage(reader: StoreReader, prefix: str) -> Usage:
+    named = ((name_of(reader.get(Stack, each.stack_id) or each), each) for each in reader.all(Service))
+    return requested_usage(reader, [service for name, service in named if prefix_covers(prefix, name)])
+
+
+def port_holder(reader: StoreReader, teams: TeamsByName) -> Team | None:
+    """Returns a team that only holds the reserved ports that no team has inherited, or None if there are none."""
+    ports = _port_numbers(cluster_of(reader).spec.quotas) - _port_numbers(teams.values())
+    if not ports:
+        return None
+    # No user, socket or object may become that team's.
+    taken = set(map(first_word, chain(*_prefixes(reader), map(name_of, top_level_objects(reader)))))
+    names = chain(["reserved"], (f"reserved{number}" for number in count(2)))
+    holder = Team(name=next(name for name in names if name not in taken))
+    for port in sorted(ports):
+        if port - 1 not in ports:
+            holder.ports.add(first=port)
+        holder.ports[-1].last = port
+    return holder
+
+
+def _port_numbers(owners: Iterable[Quota | Team]) -> set[int]:
+    return {port for owner in owners for item in owner.ports for port in range(item.first, item.last + 1)}
 
 
 def _team(reader: StoreReader, prefix: str) -> Team:
@@ -61,8 +107,6 @@ def _team(reader: StoreReader, prefix: str) -> Team:
         domains=sorted({grant.domain for grant in grants}),
         networks=sorted(name_of(network) for network in shared if not network.pending_delete),
         ports=_common_ports([quota for quota in quotas if quota.ports]),
-        tasks=min((quota.tasks for quota in quotas if quota.HasField("tasks")), default=None),
-        memory_bytes=min((quota.memory_bytes for quota in quotas if quota.HasField("memory_bytes")), default=None),
     )
     if prefix != name:
         team.former_prefix = prefix
@@ -99,17 +143,21 @@ def ended_deny_rules(reader: StoreReader) -> Iterator[EndedDenyRule]:
         yield EndedDenyRule(rule=rule, node_ids=[node.id for node in nodes[rule]], exceptions=exceptions)
 
 
-def other_ended_rules(reader: StoreReader, teams: TeamsByName) -> Iterator[str]:
-    """Describes the other limits that end, each with what replaces it."""
+def other_ended_rules(reader: StoreReader, teams: TeamsByName, holder: Team | None) -> Iterator[str]:
+    """Describes the other limits that end, each with what replaces it. `holder` is the `port_holder`."""
     spec = cluster_of(reader).spec
     if spec.policy.strict:
         yield "the strict policy: to refuse a privilege to administrators too, run orchd --deny PRIVILEGE on each node"
     prefixes = set(map(prefix_of, teams.values()))
     for quota in (quota for quota in spec.quotas if quota.prefix not in prefixes):
-        ports = f" with its ports {format_ports(Team(ports=quota.ports))}" if quota.ports else ""
         heirs = sorted(team.name for team in teams.values() if prefix_covers(quota.prefix, prefix_of(team)))
-        fate = f"it holds for each of these teams separately: {', '.join(heirs)}" if heirs else "only teams have quotas"
-        yield f"the quota for {quota.prefix}*{ports}: {fate} (see orch team set --help)"
+        fate = f"it is divided between these teams: {', '.join(heirs)}" if heirs else "only teams have quotas"
+        yield f"the quota for {quota.prefix}*: {fate} (see orch team set --help)"
+    if holder is not None:
+        yield (
+            f"the ports {format_ports(holder)}, which no team has inherited: the new team {holder.name} only keeps "
+            f"them from the others; to free them, run orch team rm {holder.name}"
+        )
     nodes = reader.all(Node)
     for rule in sorted(set[str]().union(*map(_allowed_on, nodes))):
         allowing = sorted(name_of(node) for node in nodes if is_covered(rule, _allowed_on(node)))

@@ -16,7 +16,7 @@ from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.teams.calls import list_teams
 from orch_manager.upgrade.conversions import convert
 from orch_manager.upgrade.findings import upgrade_findings
-from orch_manager.upgrade.prefixes import prefix_of
+from orch_manager.upgrade.prefixes import prefix_of, teams_of_prefixes
 from orch_model.access.allowance import format_ports
 from orch_model.compatibility import is_converted
 from orch_proto import defaults
@@ -31,8 +31,10 @@ def preview(before: StoreReader) -> Iterator[str]:
     after = PendingState(before)
     while not is_converted(cluster_of(after)):
         convert(Transaction(after, 0))
+    heirs = {team.name for team in teams_of_prefixes(before)}  # A finding describes the holder of ports.
     for summary in list_teams(after, LOCAL):
-        yield from _team(summary)
+        if summary.team.name in heirs:
+            yield from _team(summary)
     policy = cluster_of(before).spec.policy
     for grant in policy.stack_grants:
         yield f"stack {grant.stack} has lost its grant of {', '.join(grant.privileges)}: use orch team set --allow"

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from orch_manager.state.objects import is_guest, referenced_ids
-from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_manager.teams.stored_specs import active_templates, fit_service
-from orch_manager.teams.transfers import set_owner
+from orch_manager.teams.stored_specs import fit_service
+from orch_manager.teams.transfers import guest_names, set_owner
 from orch_manager.upgrade.division import Division
 from orch_manager.upgrade.findings import socket_loss
-from orch_manager.upgrade.prefixes import ended_deny_rules, other_ended_rules, teams_of_prefixes
-from orch_proto.objects_pb2 import Network, Node, Service, Stack, UpgradeNotes
+from orch_manager.upgrade.prefixes import ended_deny_rules, other_ended_rules, port_holder, teams_of_prefixes
+from orch_proto.objects_pb2 import Network, Node, Service, UpgradeNotes
 
 
 def convert_prefixes(transaction: Transaction) -> None:
@@ -20,11 +18,14 @@ def convert_prefixes(transaction: Transaction) -> None:
     cluster = copy_of(cluster_of(transaction))
     for team in teams_of_prefixes(transaction):
         cluster.teams[team.name].CopyFrom(team)
+    holder = port_holder(transaction, cluster.teams)
+    if holder is not None:
+        cluster.teams[holder.name].CopyFrom(holder)
     division = Division(transaction, cluster)
     notes = UpgradeNotes(
         withheld=division.withheld(),
         deny_rules=ended_deny_rules(transaction),
-        other_rules=other_ended_rules(transaction, cluster.teams),
+        other_rules=other_ended_rules(transaction, cluster.teams, holder),
         socket_service_ids=[item.id for item in transaction.all(Service) if socket_loss(cluster.teams, item)],
     )
     if notes.ByteSize():
@@ -51,14 +52,9 @@ def convert_prefixes(transaction: Transaction) -> None:
 
 def _end_shares(transaction: Transaction) -> None:
     """Keeps only the guests that no team has. A deployer chose their aliases, which could capture others' traffic."""
-    shared = {item.id: item for item in transaction.all(Network) if item.shared_with or item.formerly_shared_with}
-    guests: dict[str, set[str]] = {key: set() for key in shared}
-    for service in (service for service in transaction.all(Service) if not service.team):
-        for task in (*active_templates(transaction, service), service.previous_spec.task):
-            for key in referenced_ids(task) & shared.keys():
-                if is_guest(transaction, service, shared[key]):
-                    guests[key].add(name_of(transaction.get(Stack, service.stack_id) or service))
-    for network in map(copy_of, shared.values()):
+    shared = [item for item in transaction.all(Network) if item.shared_with or item.formerly_shared_with]
+    guests = guest_names(transaction, (service for service in transaction.all(Service) if not service.team))
+    for network in map(copy_of, shared):
         network.ClearField("shared_with")
-        network.formerly_shared_with[:] = sorted(guests[network.id])
+        network.formerly_shared_with[:] = sorted(guests.get(network.id, ()))
         transaction.update(network)
