@@ -13,6 +13,7 @@ from __future__ import annotations
 import _thread  # `threading` would be copied into every container's init process, with its fork handlers
 import errno
 import fcntl
+import functools
 import marshal
 import os
 import select
@@ -37,7 +38,7 @@ LAST_OUTPUT_S = 5.0
 _MESSAGE_BYTES = CHUNK_BYTES + 256
 _IDLE_S = 0.2  # after which a pipe's thread ends
 _ONCE = select.EPOLLIN | select.EPOLLONESHOT
-#: Empty pipes for tee(2) to copy into.
+#: Empty pipes for tee(2) to copy into. All streams share them, so one that may still hold data must be closed.
 _scratch: list[tuple[int, int]] = []
 
 
@@ -46,11 +47,17 @@ def unread_bytes(pipe: int) -> int:
     return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
 
 
+@functools.cache
+def _null() -> int:
+    return os.open(os.devnull, os.O_WRONLY)
+
+
 def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
     """Removes `consumed` bytes from a pipe. Returns a copy of the next chunk, and the number of bytes in the pipe."""
     try:
-        while consumed and (data := os.read(pipe, consumed)):
-            consumed -= len(data)
+        # In packet mode (O_DIRECT), read(2) would also discard the rest of the last packet.
+        while consumed and (count := os.splice(pipe, _null(), consumed, flags=os.SPLICE_F_NONBLOCK)):
+            consumed -= count
     except BlockingIOError:
         pass  # The container can read its own output, so the bytes may be gone already.
     unread = unread_bytes(pipe)
@@ -60,16 +67,21 @@ def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
         reader, writer = _scratch.pop()
     except IndexError:
         reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    data, is_empty = b"", False
     try:
-        return os.read(reader, max(process.tee(pipe, writer, CHUNK_BYTES), 0)), unread
+        copied = process.tee(pipe, writer, CHUNK_BYTES)
+        while len(data) < copied:  # a read ends with each packet
+            data += os.read(reader, CHUNK_BYTES)
+        is_empty = True
     except KernelError as error:
         raise OSError(error.number, str(error)) from error
     finally:
-        if _scratch:
+        if _scratch or not is_empty:
             os.close(reader)
             os.close(writer)
         else:
             _scratch.append((reader, writer))
+    return data, unread
 
 
 _CALLS: dict[str, Callable[[int, Any], Any]] = {"read": os.read, "write": os.write, "peek": peek}

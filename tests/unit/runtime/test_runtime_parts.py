@@ -307,3 +307,15 @@ def test_a_container_that_takes_back_its_output_does_not_stall_the_pump(
     pump.finish()
     assert not pump.descriptors
     loop.close()
+
+
+def test_packets_stay_in_their_own_stream() -> None:
+    """The output of a pipe in packet mode is complete, and none of it appears in the next pipe's."""
+    packets, plain = os.pipe2(os.O_DIRECT | os.O_NONBLOCK), os.pipe2(os.O_NONBLOCK)
+    os.write(packets[1], b"a\nb")
+    os.write(packets[1], b"c\n")
+    os.write(plain[1], b"secret\n")
+    seen = [pipe_server.peek(packets[0]), pipe_server.peek(plain[0]), pipe_server.peek(packets[0], 2)]
+    for fd in (*packets, *plain):
+        os.close(fd)
+    assert seen == [(b"a\nbc\n", 5), (b"secret\n", 7), (b"bc\n", 3)]
