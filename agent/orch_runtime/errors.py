@@ -6,11 +6,15 @@ Failed system calls raise `orch_kernel.KernelError`, which crosses the socket in
 
 from __future__ import annotations
 
+import errno
+
 from orch_kernel import KernelError
 
 # Exit codes of a failed start, as in a shell.
 CANNOT_EXECUTE = 126
 NOT_FOUND = 127
+#: The errors of a system call that lacks processes, descriptors or memory.
+SHORTAGES = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 
 
 class RuntimeFailure(Exception):

@@ -18,6 +18,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.partner import join_partner
 from orch_proto.objects_pb2 import Task
 from orch_runtime.client import RuntimeClient
+from orch_runtime.errors import ContainerNotFound, SupervisorRefused, WrongState
 from orch_runtime.names import DEFAULT_POOL_SIZE
 from orch_runtime.supervisor.core import MAX_IN_FLIGHT
 from runtime.runtime_node import BUSYBOX, RuntimeNode, kill_and_wait, wait_for
@@ -124,3 +125,48 @@ def test_starts_that_hang_do_not_stop_others(node: RuntimeNode, client: RuntimeC
         assert {client.state(plan["id"]).status for plan in plans} == {"creating"}
     for request in requests:
         client.wait(request)
+
+
+def _stream(client: RuntimeClient, container_id: str, owner: str, *args: str) -> int:
+    with Path(os.devnull).open("r+b") as null:
+        return client.send("exec", descriptors=[null.fileno()] * 3, id=container_id, args=args, owner=owner)
+
+
+def test_checks_that_hang_do_not_stop_others(own_node: RuntimeNode) -> None:
+    """A container with too many unfinished checks is refused, and its neighbour is not."""
+    with own_node.client() as client:
+        greedy, other = (client.run(own_node.plan(["sleep", "1000"])).id for _ in range(2))
+        requests = [client.send("exec", id=greedy, args=["sleep", "1000"]) for _ in range(260)]
+        assert client.exec(other, ["true"]).exit_code == 0
+        assert client.wait(_stream(client, greedy, "", "true"))["exit_code"] == 0
+        with pytest.raises(WrongState, match="unfinished"):
+            client.wait(requests[-1])
+
+
+def test_a_teams_commands_do_not_stop_others(own_node: RuntimeNode) -> None:
+    """A team that has used its share still gets its checks, and others can exec. A restart does not renew the share."""
+    with own_node.client() as client:
+        other, *greedy = (client.run(own_node.plan(["sleep", "1000"])).id for _ in range(5))
+        for name in greedy * 65:
+            with suppress(ContainerNotFound):
+                client.call("exec-detach", exec=_stream(client, name, "shop", "sleep", "1000"))
+    kill_and_wait(own_node.pids()["supervisor"])
+    with own_node.client() as client:
+        assert client.exec(greedy[0], ["true"]).exit_code == 0
+        assert client.wait(_stream(client, other, "blog", "true"))["exit_code"] == 0
+        with pytest.raises(SupervisorRefused, match="share"):
+            client.wait(_stream(client, greedy[0], "shop", "true"))
+
+
+def test_only_its_own_process_limit_fails_a_check(own_node: RuntimeNode) -> None:
+    """A check that cannot fork is refused if the shortage is outside of its container."""
+    with own_node.client() as client:
+        name = client.run(own_node.plan(["sleep", "1000"])).id
+        hierarchy = "pids" if client.version()["cgroup_version"] == 1 else ""
+        shared_limit = Path(f"/sys/fs/cgroup/{hierarchy}/{own_node.cgroup_parent}/pids.max")
+        shared_limit.write_text("1")
+        with pytest.raises(SupervisorRefused, match="short of"):
+            client.call("exec", id=name, args=["true"], reap=True)
+        shared_limit.write_text("max")
+        client.update(name, {"pids_max": 2})
+        assert "process limit" in client.call("exec", id=name, args=["true"], reap=True)["output"]

@@ -30,13 +30,20 @@ class Command(StreamForwarder):
         client: the stream to the client.
         supervisor: the supervisor connection. Closing it kills the command unless the client has detached.
         record_event: receives the events of the command.
+        owner: the task's team, whose share of the node's commands this one counts against.
     """
 
     def __init__(
-        self, call: calls.ExecCall, client: ClientStream, supervisor: SupervisorConnection, record_event: EventSink
+        self,
+        call: calls.ExecCall,
+        client: ClientStream,
+        supervisor: SupervisorConnection,
+        record_event: EventSink,
+        owner: str = "",
     ) -> None:
         super().__init__(client)
         self._call = call
+        self._owner = owner
         self._supervisor = supervisor
         self._sequence = 0
         self._record_event = record_event
@@ -90,6 +97,7 @@ class Command(StreamForwarder):
             env.append("TERM=xterm")
         return {
             "id": call.task_id,
+            "owner": self._owner,
             "args": list(call.command),
             "env": env,
             "user": call.user,

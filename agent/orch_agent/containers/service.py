@@ -96,7 +96,7 @@ class ContainerCalls:
         async with SupervisorConnection(self._runtime_socket) as supervisor:
             match kind:
                 case "exec":
-                    await Command(call.exec, client, supervisor, self._record_event).run()
+                    await Command(call.exec, client, supervisor, self._record_event, controller.task.team).run()
                 case "kill":
                     result = await _kill(call.kill, controller, supervisor, self._record_event)
                     await client.send(calls.RelayOutput(result=result))

@@ -17,6 +17,7 @@ from typing import Final
 
 from orch_kernel import KernelError
 from orch_network.kernel.netns import Namespaces
+from orch_runtime.errors import SHORTAGES
 
 _namespaces: Final = cache(Namespaces)
 _KIND: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
@@ -26,8 +27,8 @@ _RETRY_S: Final = 0.05
 def _open_socket(namespace: str | None, family: int) -> socket.socket:
     try:
         return _namespaces().open_socket(namespace, family, _KIND) if namespace else socket.socket(family, _KIND)
-    except KernelError as error:  # the file is there, but the namespace is no longer mounted on it
-        raise OSError(errno.ENOENT, str(error)) from error
+    except KernelError as error:  # usually the file is there, but the namespace is no longer mounted on it
+        raise OSError(error.number if error.number in SHORTAGES else errno.ENOENT, str(error)) from error
 
 
 async def _connect(connection: socket.socket, address: str, port: int) -> None:
@@ -48,7 +49,7 @@ async def connect_inside(namespace: str | None, addresses: Iterable[str], port: 
         port: the port.
 
     Raises:
-        OSError: the error of the first address. Usually nothing listens, or the namespace is gone.
+        OSError: a shortage, or the error of the first address. Usually nothing listens, or the namespace is gone.
     """
     errors = []
     for address in ("127.0.0.1", "::1", *addresses):
@@ -59,6 +60,8 @@ async def connect_inside(namespace: str | None, addresses: Iterable[str], port: 
                 cleanup.pop_all()
                 return connection
         except OSError as error:
+            if error.errno in SHORTAGES:
+                raise
             errors.append(error.errno)
     raise OSError(errors[0], "")
 

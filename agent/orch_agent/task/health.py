@@ -7,6 +7,7 @@ success ends the start period, and ``retries`` consecutive failures make the con
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -17,6 +18,12 @@ from orch_images.model import HealthCheck
 from orch_model.services.port_checks import has_port_check
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
+from orch_runtime.errors import InvalidConfig, WrongState
+from orch_support import loggers
+
+log = loggers.get("task")
+#: The kinds of refusal that a task's own settings or state cause. All others are the node's.
+_OWN_REFUSALS = frozenset({InvalidConfig.kind, WrongState.kind, "too_large"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +166,10 @@ async def run_next_probe(
             continue
         age = age_s()
         if plan.port or plan.path:
-            passed, output = await probe_port(connect, plan.port, plan.path, plan.timeout_s)
+            try:
+                passed, output = await probe_port(connect, plan.port, plan.path, plan.timeout_s)
+            except OSError as error:
+                return _after_skipped_probe(container_id, view, os.strerror(error.errno or 0))
             return after_probe(plan, view, passed=passed, output=output, age_s=age)
         try:
             probe = await runtime.execute(
@@ -172,8 +182,18 @@ async def run_next_probe(
         except LinkLost:
             continue  # The runtime is restarting, which does not count as a failed probe.
         except LinkRefused as error:
+            if error.kind not in _OWN_REFUSALS:
+                return _after_skipped_probe(container_id, view, str(error))
             passed, output = False, str(error)
         else:
             passed = probe.exit_code == 0 and not probe.timed_out
             output = probe.output if not probe.timed_out else f"timed out after {plan.timeout_s:g} s"
         return after_probe(plan, view, passed=passed, output=output, age_s=age)
+
+
+def _after_skipped_probe(container_id: str, view: HealthView, reason: str) -> HealthView:
+    """Keeps the state and the count of failures. A neighbour may be why the node cannot start a probe."""
+    output = f"the node could not start the check: {reason}"
+    if output != view.last_output:
+        log.warning("task.health_check_skipped", task=container_id, why=reason)
+    return replace(view, last_output=output, was_probed=True)

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from orch_agent.task.connections import describe_failure
+from orch_runtime.errors import SHORTAGES
 
 #: Connects to a port of one task. Raises OSError.
 Connector = Callable[[int], Awaitable[socket.socket]]
@@ -28,7 +29,11 @@ _STATUS: Final = re.compile(rb"(?:HTTP/1\.1 1\d\d[^\r\n]*\r\n(?:[^\r\n]+\r\n)*\r
 
 
 async def probe_port(connect: Connector, port: int, path: str, timeout_s: float) -> tuple[bool, str]:
-    """Returns whether a check passed, and one line about it. Without a `path`, it only connects."""
+    """Returns whether a check passed, and one line about it. Without a `path`, it only connects.
+
+    Raises:
+        OSError: the node lacks the resources for the check.
+    """
     if not port:
         return False, f"the port is unknown, because the image was not available at the deploy: write PORT{path}"
     status = 0
@@ -52,6 +57,8 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
     except TimeoutError:
         failure = f"port {port} did not answer within {timeout_s:g} s"
     except OSError as error:
+        if error.errno in SHORTAGES:
+            raise
         failure = describe_failure(error, port)
     return 200 <= status < 400, f"GET {path} on port {port} returned status {status}" if status else failure
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import select
@@ -11,7 +12,7 @@ from orch_kernel import process as kernel
 from orch_runtime.capabilities import last_capability
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
 from orch_runtime.child.steps import join_cgroups, set_oom_score
-from orch_runtime.errors import SetupFailed
+from orch_runtime.errors import SHORTAGES, SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ def run_exec_child(
     its child.
     """
     exit_code = 126
+    shortages = SHORTAGES
     try:
         standard = [stdin, stdout, stderr]
         if reap:
@@ -59,6 +61,7 @@ def run_exec_child(
         if reap:
             reaper.fork_below_reaper()
             os.setsid()
+        shortages = frozenset({errno.ENFILE})  # from here, the container's own files and limits can cause the others
         uid, gid, groups, home = identity.resolve_user(process["user"])
         host_uid, host_gid = userns.host_owner(process, uid, gid)
         execute.enter_working_directory(process["cwd"], create=False)
@@ -79,14 +82,15 @@ def run_exec_child(
             _die_with_supervisor(status)
         identity.load_deferred_filter(process)
         execute.reset_signals()
+        shortages |= {errno.EAGAIN}  # RLIMIT_NPROC counts the user's processes in all containers
         execute.execute(process["args"], env)
-    except SetupFailed as error:
-        exit_code = error.exit_code
-        _report(status, exit_code, str(error))
-    except KernelError as error:
-        _report(status, exit_code, str(error))
     except BaseException as error:
-        _report(status, exit_code, f"{type(error).__name__}: {error}")
+        if isinstance(error, SetupFailed):
+            exit_code = error.exit_code
+        message = str(error) if isinstance(error, (SetupFailed, KernelError)) else f"{type(error).__name__}: {error}"
+        number = _error_number(error)
+        report = {"exit_code": exit_code, "message": message[:4000], "shortage": number if number in shortages else 0}
+        os.write(status, json.dumps(report).encode())
     finally:
         os._exit(exit_code)
 
@@ -100,5 +104,8 @@ def _die_with_supervisor(status: int) -> None:
         os._exit(137)
 
 
-def _report(status: int, exit_code: int, message: str) -> None:
-    os.write(status, json.dumps({"exit_code": exit_code, "message": message[:4000]}).encode())
+def _error_number(error: BaseException) -> int | None:
+    cause = error.__cause__ if isinstance(error, SetupFailed) else error
+    if isinstance(cause, KernelError):
+        return cause.number
+    return cause.errno if isinstance(cause, OSError) else None

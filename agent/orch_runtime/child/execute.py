@@ -140,7 +140,7 @@ def execute(args: list[str], env: dict[str, str]) -> None:
             hint = " (a script needs a #! line, and a binary must match this machine's architecture)"
         elif refused.errno == errno.EACCES:
             hint = " (not executable for this user, or a directory)"
-        raise SetupFailed(f"{refused.filename}: {os.strerror(refused.errno or 0)}{hint}", CANNOT_EXECUTE)
+        raise SetupFailed(f"{refused.filename}: {os.strerror(refused.errno or 0)}{hint}", CANNOT_EXECUTE) from refused
     if "/" in program:
         raise SetupFailed(f"{program}: no such file in the container", NOT_FOUND)
     raise SetupFailed(f"{program}: not found on PATH {env.get('PATH', DEFAULT_PATH)} of the container", NOT_FOUND)

@@ -39,6 +39,8 @@ class RunningCommand:
 
     def __init__(self, supervisor: Supervisor, pid: int, pidfd: int, status: int, done: Done) -> None:
         self.pid = pid
+        #: The error number, if it could not start for lack of a resource.
+        self.shortage = 0
         self._loop = supervisor.loop
         self._pidfd, self._status = pidfd, status
         self._done = done
@@ -128,6 +130,7 @@ class RunningCommand:
         if report := self.read_report():
             failure = json.loads(report)
             code, output = failure["exit_code"], failure["message"]
+            self.shortage = failure["shortage"]
         for fd in (self._pidfd, self._status):
             if fd >= 0:
                 os.close(fd)
@@ -143,6 +146,7 @@ class StreamingCommand(RunningCommand):
         super().__init__(supervisor, pid, pidfd, status, done)
         self.start_time = start_time(pid)
         self.is_detached = False
+        self.owner = ""
         self.ends_at_monotonic_ms = 0
         self._record = f"{directory}/{RECORD_PREFIX}{pid}"
         self._store = supervisor.store
@@ -153,6 +157,7 @@ class StreamingCommand(RunningCommand):
         """Writes the record that the next supervisor needs to adopt the command."""
         record = {
             "start_time": self.start_time,
+            "owner": self.owner,
             "detached": self.is_detached,
             "ends_at_monotonic_ms": self.ends_at_monotonic_ms,
         }

@@ -7,18 +7,22 @@ unless it was detached.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import socket
 import time
+from collections import Counter
 
+from orch_kernel import KernelError
 from orch_runtime import names
 from orch_runtime.child.exec_command import run_exec_child
 from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
 from orch_runtime.supervisor.commands import RECORD_PREFIX, RunningCommand, StreamingCommand
 from orch_runtime.supervisor.container import read_request
-from orch_runtime.supervisor.launch import restrict_mknod
+from orch_runtime.supervisor.files import close_all
+from orch_runtime.supervisor.launch import check_descriptor_headroom, restrict_mknod
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,7 +34,12 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.core import Supervisor
     from orch_runtime.supervisor.fork_server import ForkServer
 
-MAX_RUNNING = 256
+#: For each container. Health checks and hooks have no node-wide limit, because a neighbour could fill it.
+MAX_CAPTURED = 16
+#: For the node. An owner gets half of what the others leave, and always one.
+MAX_STREAMING = 512
+#: Commands may use half of the descriptors that new containers must leave free. That is enough for a few of them.
+_RESERVED_DESCRIPTORS, _FEW_COMMANDS = 64, 8
 MAX_TIMEOUT_MS = 24 * 3600 * 1000
 
 
@@ -41,33 +50,49 @@ class Execs:
         self._supervisor = supervisor
         self._keeper_forks = keeper_forks
         self._own_forks = own_forks
-        self.running = 0
+        self._captured: Counter[Container] = Counter()
         self._streaming: dict[int, StreamingCommand] = {}
         supervisor.on_other_exit = self._on_exit
+
+    @property
+    def running(self) -> int:
+        """The number of commands."""
+        return self._captured.total() + len(self._streaming)
 
     def _check(self, container: Container) -> None:
         if container.status != names.STATUS_RUNNING:
             raise WrongState(f"container {container.id} is {container.status}; exec requires a running container")
-        if self.running >= MAX_RUNNING:
-            raise SupervisorRefused(f"{self.running} commands are running in containers; the limit is {MAX_RUNNING}")
+        if self.running >= _FEW_COMMANDS:  # counting descriptors is slow on older kernels
+            check_descriptor_headroom(_RESERVED_DESCRIPTORS)
 
-    def collect(self, container: Container, request: dict[str, object], done: Done) -> None:
+    def collect(
+        self, container: Container, request: dict[str, object], done: Done, refuse: Callable[[Exception], None]
+    ) -> None:
         """Runs a command and captures its output. `done` receives the fields of `protocol.ExecResult`.
 
         If the request sets `reap`, the command's descendants are killed when it exits.
+        `refuse` is called instead of `done` if the node turns out to lack the resources to start it.
 
         Raises:
-            WrongState: The container is not running.
+            WrongState: The container is not running, or has too many unfinished commands.
             InvalidConfig: The request is invalid.
-            SupervisorRefused: Too many commands are running.
+            SupervisorRefused: The supervisor is short of descriptors.
         """
         self._check(container)
+        if self._captured[container] >= MAX_CAPTURED:
+            raise WrongState(
+                f"container {container.id} has {MAX_CAPTURED} unfinished health checks and hooks; restart it"
+            )
         limit = _integer(request, "max_output_bytes", 65536, 0, names.MAX_EXEC_OUTPUT_BYTES)
         timeout_ms = _integer(request, "timeout_ms", 30_000, 1, MAX_TIMEOUT_MS)
         confined = _confined(container, request)
         reap = bool(request.get("reap"))
         output, output_writer = os.pipe2(os.O_CLOEXEC)
-        status, status_writer = os.pipe2(os.O_CLOEXEC)
+        try:
+            status, status_writer = os.pipe2(os.O_CLOEXEC)
+        except OSError:
+            close_all([output, output_writer])
+            raise
         streams = {"stdout": output_writer, "stderr": output_writer}
         pipes = self._supervisor.pipes
         try:
@@ -79,8 +104,17 @@ class Execs:
         finally:
             os.close(status_writer)
             pipes.close(output_writer)
-        command = RunningCommand(self._supervisor, pid, pidfd, status, self._counted(done))
+
+        def on_done(result: dict[str, object]) -> None:
+            self._captured -= Counter([container])
+            if not command.shortage or (command.shortage == errno.EAGAIN and self._is_full(container)):
+                done(result)
+            else:
+                refuse(SupervisorRefused(f"the node is short of resources: {os.strerror(command.shortage)}"))
+
+        command = RunningCommand(self._supervisor, pid, pidfd, status, on_done)
         command.collect(output, limit)
+        self._captured[container] += 1
         command.kill_after(timeout_ms, has_reaper=reap)
 
     def run(
@@ -99,6 +133,12 @@ class Execs:
             SupervisorRefused: Too many commands are running.
         """
         self._check(container)
+        owner = str(request.get("owner", ""))
+        held = sum(command.owner == owner for command in self._streaming.values())
+        if held and held >= MAX_STREAMING - len(self._streaming):
+            raise SupervisorRefused(
+                f"the container's owner runs {held} commands, which is its share of this node; end some of them"
+            )
         timeout_ms = _integer(request, "timeout_ms", 0, 0, MAX_TIMEOUT_MS)
         confined = _confined(container, request)
         streams, size = _streams(request, descriptors)
@@ -106,7 +146,8 @@ class Execs:
         with ours, theirs:
             pid, pidfd = self._fork(container, confined, streams, theirs.fileno(), is_streaming=True, size=size)
             status = ours.detach()
-        command = StreamingCommand(self._supervisor, pid, pidfd, status, self._counted(done), container.directory)
+        command = StreamingCommand(self._supervisor, pid, pidfd, status, done, container.directory)
+        command.owner = owner
         self._streaming[pid] = command
         if timeout_ms:
             command.ends_at_monotonic_ms = time.monotonic_ns() // 1_000_000 + timeout_ms
@@ -115,14 +156,13 @@ class Execs:
         command.release(started)
         return command
 
-    def _counted(self, done: Done) -> Done:
-        self.running += 1
-
-        def on_done(result: dict[str, object]) -> None:
-            self.running -= 1
-            done(result)
-
-        return on_done
+    def _is_full(self, container: Container) -> bool:
+        """Returns whether the container's own process limit leaves no room for a reaper and its command."""
+        try:
+            usage = self._supervisor.cgroups.stats(container.cgroup)
+        except (OSError, KernelError):
+            return False
+        return 0 < usage.get("pids_limit", 0) < usage.get("pids_current", 0) + 2
 
     def _fork(
         self,
@@ -165,10 +205,9 @@ class Execs:
             if start_time(pid) != record["start_time"]:
                 os.unlink(f"{container.directory}/{name}")
                 continue
-            command = StreamingCommand(
-                self._supervisor, pid, -1, -1, self._counted(_discard_result), container.directory
-            )
+            command = StreamingCommand(self._supervisor, pid, -1, -1, _discard_result, container.directory)
             self._streaming[pid] = command
+            command.owner = record.get("owner", "")
             command.drain(self._supervisor.store.restored.pop(command.store_name, []))
             if not record["detached"]:
                 command.hang_up()

@@ -113,7 +113,7 @@ def open_userns(plan: Plan, *extra: IdMap) -> int:
         ) from error
 
 
-def check_descriptor_headroom() -> None:
+def check_descriptor_headroom(reserved: int = _RESERVED_DESCRIPTORS) -> None:
     """Checks that enough descriptors remain for accepting clients and handling exits.
 
     Raises:
@@ -123,7 +123,7 @@ def check_descriptor_headroom() -> None:
     # Since Linux 6.2 the size of this directory is the number of open descriptors. The newest descriptor's number is
     # not a good estimate, because the kernel reuses low numbers.
     used = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))
-    if used >= limit - _RESERVED_DESCRIPTORS:
+    if used >= limit - reserved:
         raise SupervisorRefused(
             f"the runtime is close to its limit of {limit} open files; stop some containers or raise "
             "LimitNOFILE of the node's service"

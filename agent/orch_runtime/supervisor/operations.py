@@ -127,7 +127,7 @@ class Operations:
 
         container = self._container(request)
         if not request.descriptors and not request.fields.get("terminal"):
-            self.execs.collect(container, request.fields, done)
+            self.execs.collect(container, request.fields, done, lambda error: request.respond({}, error))
             return
         command = self.execs.run(container, request.fields, request.descriptors, done, started)
         self._running[peer, seq] = command

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 from dataclasses import replace
+from functools import partial
+from unittest.mock import AsyncMock, Mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_agent.task.health import HealthPlan, HealthView, after_probe, next_probe_in_s, plan_health
+from orch_agent.errors import LinkRefused
+from orch_agent.task import connections
+from orch_agent.task.health import HealthPlan, HealthView, after_probe, next_probe_in_s, plan_health, run_next_probe
 from orch_images.model import HealthCheck
+from orch_kernel import KernelError
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 
@@ -97,3 +105,31 @@ def test_a_late_first_probe_does_not_wait_for_the_interval() -> None:
     plan = replace(PLAN, start_period_s=60)
     assert next_probe_in_s(PLAN, HealthView(), 20.0) <= 1.0
     assert next_probe_in_s(plan, probe(HealthView(), passed=False, age_s=0.5, plan=plan), 0.6) == plan.start_interval_s
+
+
+@pytest.mark.parametrize(
+    ("error", "counts"),
+    [
+        *((LinkRefused(kind, "no"), False) for kind in ("refused", "internal", KernelError.kind)),
+        *((LinkRefused(kind, "no"), True) for kind in ("invalid_config", "too_large", "wrong_state")),
+        (OSError(errno.EMFILE, ""), False),
+        (KernelError("setns", errno.ENOMEM), False),
+        (KernelError("setns", errno.EINVAL), True),
+    ],
+)
+def test_only_the_tasks_own_failures_count(error: Exception, monkeypatch: pytest.MonkeyPatch, *, counts: bool) -> None:
+    """A check that the node cannot start neither extends nor ends a series of failures."""
+    namespaces = Mock(open_socket=Mock(side_effect=[OSError(errno.ECONNREFUSED, ""), error]))
+    monkeypatch.setattr(connections, "_namespaces", lambda: namespaces)
+    probing = run_next_probe(
+        Mock(execute=AsyncMock(side_effect=error)),
+        "task",
+        replace(PLAN, interval_s=0, port=0 if isinstance(error, LinkRefused) else 80),
+        HealthView(types.HEALTH_STATE_HEALTHY, failing_streak=2),
+        age_s=lambda: 100,
+        is_paused=lambda: False,
+        connect=partial(connections.connect_inside, "netns", []),
+    )
+    view = asyncio.run(probing)
+    expected = (types.HEALTH_STATE_UNHEALTHY, 3) if counts else (types.HEALTH_STATE_HEALTHY, 2)
+    assert (view.state, view.failing_streak) == expected
