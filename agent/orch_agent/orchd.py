@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import gc
 import os
+import resource
 import signal
 import sys
 import time
@@ -472,6 +473,9 @@ def _check_client_certificate(request: daemon.JoinClusterRequest) -> None:
 
 def main() -> None:
     """Runs the daemon."""
+    # Outside systemd, the soft limit is usually so low that one team's streams could reach it.
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     try:
         options = read_options(sys.argv[1:])
     except RootlessError as error:

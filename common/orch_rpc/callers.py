@@ -95,6 +95,8 @@ class Caller:
     @property
     def share(self) -> str:
         """The name under which the caller competes for streams and threads. Empty for administrators and nodes."""
+        if self.team:
+            return f"team:{self.team}"  # it can create further callers: services with a socket
         return share_of(self.id) if self.user_role in (UserRole.READ, UserRole.DEPLOY) else ""
 
     def to_metadata(self) -> tuple[tuple[str, bytes], ...]:

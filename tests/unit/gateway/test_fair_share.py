@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack, suppress
 
+import pytest
+
 from orch_agent.client_threads import run_for_client
 from orch_proto import defaults
+from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_support.fair_share import FairSlots
 
 
@@ -48,3 +53,25 @@ def test_cancelled_calls_keep_their_threads() -> None:
         assert await waiting
 
     asyncio.run(scenario())
+
+
+def test_a_team_has_one_share() -> None:
+    """A team gets no more slots through further members or services with a socket."""
+    members = [("sam", "shop"), ("sue", "shop"), ("task:shop_a.1", "shop"), ("bob", "blog")]
+    callers = [Caller(CallerKind.USER, name, user_role=UserRole.DEPLOY, team=team) for name, team in members]
+    slots = FairSlots(32)
+    with ExitStack() as held:
+        assert [take_all(slots, held, caller.share) for caller in callers] == [12, 0, 0, 6]
+
+
+@pytest.mark.promise
+def test_orchd_raises_its_limit_of_open_files() -> None:
+    """The shares of a node's streams need more descriptors than the usual soft limit."""
+    script = """
+import atexit, resource
+from orch_agent.orchd import main
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 1024))
+atexit.register(lambda: print(resource.getrlimit(resource.RLIMIT_NOFILE)))
+main()
+"""
+    assert subprocess.check_output([sys.executable, "-c", script, "--help"]).endswith(b"(1024, 1024)\n")
