@@ -15,7 +15,7 @@ import pytest
 
 from network.client import NetworkClient
 from network.conftest import Lab
-from network.netlab import BACK, FRONT, arrives, call_echo, route_loopback, task, tool, udp_socket, until
+from network.netlab import BACK, FRONT, arrives, call_echo, family_of, route_loopback, task, tool, udp_socket, until
 from orch_network.protocol import PublishedPort, Task, TaskAddress
 from orch_network.store import DesiredStateStore
 from orch_playground.network import _forward_rules
@@ -244,3 +244,30 @@ def test_a_host_forwards_for_its_playground_only(lab: Lab, private: str) -> None
         assert call_echo(private, lab.CLIENT_ADDRESS, 80)["name"] == "lan"
         net.forwarding_set("all")
         assert not arrives(lab.client_path, (PRIVATE[0], 8), private)
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("version", [0, 1], ids=["ipv4", "ipv6"])
+def test_a_neighbour_cannot_pose_as_a_router(lab: Lab, private: str, version: int) -> None:
+    """It neither answers for one, nor attracts its traffic with a route from DHCP or a router advertisement."""
+    router, web = ROUTER[version], lab.task_path("web")
+    family, node = family_of(router), ("198.51.100.1", "2001:db8:1::1")[version]
+    with start(lab) as net:
+        net.port_patch(PublishedPort("udp", 81, DUAL.id, "id-web", 81, host_ip=node, endpoints=WEB))
+        assert net.reconcile() == []
+    until(partial(arrives, private, (node, 81), web))
+    until(partial(arrives, lab.client_path, (node, 7), lab.node_path))
+    ip(lab.client_path, f"addr add {router} dev out0 nodad")
+    ip(lab.node_path, f"route add {router} dev out0 metric {version}")
+    with (
+        udp_socket(lab.node_path, 2, family) as client,
+        udp_socket(web, 2, family) as server,
+        udp_socket(lab.client_path, 2, family) as stranger,
+    ):
+        server.bind(("", 81))
+        stranger.bind((router, 81))
+        client.sendto(b"?", (node, 81))
+        _, source = server.recvfrom(1)
+        stranger.sendto(b"forged", source)
+        server.sendto(b"real", source)
+        assert client.recv(10) == b"real"

@@ -257,6 +257,8 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
         x.is_new_connection(R0),
         x.drop(),
     )
+    # Such a packet would join a connection of the router. Another link may have addresses in the pool too.
+    poses_as_router = _rule(*from_uplink_pool, *not_from_routers, x.fails_reverse_path(R0), x.drop())
     incoming = _only_vxlan_of_nodes(family)
     if family is IPV4:
         incoming += (keep_loopback_closed,)
@@ -291,6 +293,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     return Ruleset(
         chains=(
             (Chain(limits.USER_CHAIN), None),
+            (Chain("sources", "filter", HOOK_PREROUTING, PRIORITY_RAW), (poses_as_router,)),
             (_nat("prerouting", HOOK_PREROUTING, PRIORITY_DSTNAT), publish),
             (_nat("output", HOOK_OUTPUT, PRIORITY_DSTNAT), publish),
             (_filter("routes", HOOK_OUTPUT), only_haproxy),

@@ -395,14 +395,14 @@ class HostNetwork:
         return repairs
 
     def _read_entries(self) -> set[object]:
-        """Returns the host's addresses, IPv6 neighbours and IPv6 routes."""
+        """Returns the host's addresses, routes and IPv6 neighbours."""
         dump = self._link.dump
         entries: set[object] = {
             rt.read_address(body) for family in self._tables for body in dump(rt.list_addresses(family))
         }
         if IPV6 in self._tables:
             entries |= {rt.read_neighbour(body) for body in dump(rt.list_neighbours(IPV6))}
-            entries |= {rt.read_route(body) for body in dump(rt.list_routes(IPV6))}
+        entries |= {rt.read_route(body) for family in self._tables for body in dump(rt.list_routes(family))}
         return entries
 
     # ---- published ports -------------------------------------------------------------------------------------------
@@ -548,6 +548,12 @@ def _uplink_neighbours(router: Router, index: int) -> list[rt.Neighbour]:
 
 
 def _uplink_routes(router: Router, index: int) -> list[rt.Route]:
-    """Returns a local route for ::1 on the uplink, so that [::1]:PORT works. IPv6 has no route_localnet."""
-    desired = rt.Route(_LOOPBACK6, 128, index, table=rt.RT_TABLE_LOCAL, kind=rt.RTN_LOCAL)
-    return [desired] if router.has_ipv6 else []
+    """Returns the uplink's routes in the local table, which outranks what DHCP or a router advertisement adds."""
+    routes = [
+        rt.Route(address, family.bits, index, table=rt.RT_TABLE_LOCAL)
+        for family in router.families
+        for address in router.uplink.router_addresses(family)
+    ]
+    if router.has_ipv6:  # makes [::1]:PORT work, because IPv6 has no route_localnet
+        routes.append(rt.Route(_LOOPBACK6, 128, index, table=rt.RT_TABLE_LOCAL, kind=rt.RTN_LOCAL))
+    return routes
