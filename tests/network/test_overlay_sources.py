@@ -193,3 +193,15 @@ def test_a_task_gets_no_connection_to_its_node(wire: Wire, lab: Lab, net: Networ
             end.bind(("", port))
             end.settimeout(0.5)
             assert end.connect_ex(other) != 0
+
+
+@pytest.mark.parametrize("wire", [("2001:db8::1", "2001:db8::2")], indirect=True, ids=["ipv6"])
+def test_vxlan_behind_an_extension_header_is_dropped(wire: Wire, lab: Lab, net: NetworkClient) -> None:
+    """Only a task with raw sockets sends that from a node's address. A node's fragments still arrive."""
+    net.peers_set([Peer(wire.sender)])
+    until(wire.injects)
+    with udp_socket(lab.client_path, family=socket.AF_INET6) as sender:
+        for options, data in ((bytes((0, 0, 1, 4, 0, 0, 0, 0)), b"task"), (b"", b"node" * 355)):
+            sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_DSTOPTS, options)
+            sender.sendto(vxlan_packet(VNI, wire.node, VICTIM, 7, data), (wire.node, VXLAN_PORT))
+    assert wire.victim.recv(4) == b"node"

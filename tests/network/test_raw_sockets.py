@@ -179,3 +179,22 @@ def test_no_ipv6_extension_header_leaves_its_network(lab: Lab, net: NetworkClien
         server.bind(("", 7))
         client.sendto(bytes(4000), (outside, 7))
         assert server.recv(5000) == bytes(4000)
+
+
+@pytest.mark.promise
+def test_no_vxlan_leaves_as_another_protocol(lab: Lab, net: NetworkClient) -> None:
+    """With AF_XDP, the late checksum can turn IPv6's next header into UDP or a fragment."""
+    outside = "2001:db8::2"
+    net.network_set(replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1"))
+    sender = net.attach(Task("a", (TaskAddress(FRONT.id, "10.0.1.5", "fd00:1::5"),), FRONT.id))
+    until(lambda: is_reachable(sender, "fd6f:7263:6801::1"))
+    udp = struct.pack(">4H", 4000, limits.VXLAN_PORT, 100, 0)
+    first_fragment = struct.pack(">BxHI", socket.IPPROTO_UDP, 1, 99)
+    with capture(lab.node_path) as leaked:
+        for protocol in (socket.IPPROTO_ESP, socket.IPPROTO_NONE, 253):
+            for header in (udp + vxlan_packet(4711, outside, "10.0.9.5", 7), first_fragment + udp):
+                send_raw(sender, protocol, header, outside)
+    assert len(leaked) == 0
+    with capture(lab.node_path) as harmless:
+        send_raw(sender, 253, udp, outside)
+    assert harmless

@@ -165,9 +165,12 @@ def _only_own_links() -> tuple[NftRule, ...]:
     )
 
 
+def _to_overlay_port() -> bytes:
+    return x.layer4_protocol(R0) + x.destination_port(R1) + x.member(NODE_OVERLAY_PORTS, R0)
+
+
 def _vxlan_from_stranger(family: Family) -> tuple[bytes, ...]:
-    to_overlay_port = (x.layer4_protocol(R0), x.destination_port(R1), x.member(NODE_OVERLAY_PORTS, R0))
-    return *to_overlay_port, x.source_address(family, R0), x.not_member(NODE_PEERS, R0)
+    return _to_overlay_port(), x.source_address(family, R0), x.not_member(NODE_PEERS, R0)
 
 
 def _only_vxlan_of_nodes(family: Family) -> tuple[NftRule, ...]:
@@ -262,6 +265,10 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     incoming = _only_vxlan_of_nodes(family)
     if family is IPV4:
         incoming += (keep_loopback_closed,)
+    else:
+        # A node sends no extension headers, but its tasks can (`_drop_crafted_packets`). Fragments are whole by now.
+        has_extension = (x.next_header(R0), x.differs(R0, bytes((x.PROTOCOL_UDP,))))
+        incoming += (_rule(*has_extension, _to_overlay_port(), x.immediate(R0, _FROM_STRANGER), x.set_priority(R0)),)
     forward: tuple[NftRule, ...] = (
         # Once it is masqueraded, by orch or by another program, the other node would take it for this node's.
         _rule(*_vxlan_from_stranger(family), x.destination_address(family, R0), x.member(NODE_PEERS, R0), x.drop()),
@@ -316,18 +323,20 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     )
 
 
-def _drop_crafted_packets(family: Family, to_uplink: Sequence[bytes]) -> list[NftRule]:
+def _drop_crafted_packets(family: Family, to_uplink: Sequence[bytes], vxlan_port: int) -> list[NftRule]:
     """Returns the rules against packets with which raw sockets would get around the other rules."""
     matches = [
         # These skip NAT and all rules about new connections.
         x.has_no_connection(R0),
         # A sender can have the network card write a checksum over any two bytes, such as the port, after the last rule.
-        # It cannot disguise both the port and the content.
-        x.layer4_protocol(R0) + x.equals(R0, bytes((x.PROTOCOL_UDP,))) + x.is_vxlan_for(R0, mac_prefix(family)),
+        # It can disguise the protocol, the port or the content, but only one of them.
+        x.is_vxlan_for(R0, mac_prefix(family)),
     ]
     if family is IPV6:
         # Rules and connection tracking may disagree on the ports behind these. Fragments are reassembled by now.
         matches += [x.has_next_header(R0, number) for number in _IPV6_EXTENSION_HEADERS]
+        # That checksum can also turn the protocol into an extension header. Nodes take VXLAN behind none but this one.
+        matches.append(x.resembles_fragment_for(R0, vxlan_port))
     return [_rule(*to_uplink, match, x.drop()) for match in matches]
 
 
@@ -454,7 +463,7 @@ def router_ruleset(
             # A datagram for a port without tasks ends here. Otherwise its untranslated conntrack entry would be
             # stored, and would keep the sender from the next task.
             (_filter("input", HOOK_INPUT), (_rule(*is_udp, x.reject_closed_port(family)),)),
-            (_filter("forward", HOOK_FORWARD), (*_drop_crafted_packets(family, to_uplink), *egress)),
+            (_filter("forward", HOOK_FORWARD), (*_drop_crafted_packets(family, to_uplink, vxlan_port), *egress)),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (

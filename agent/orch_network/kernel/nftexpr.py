@@ -74,14 +74,27 @@ def vxlan_vni(register: int) -> bytes:
 
 
 def is_vxlan_for(register: int, mac_prefix: bytes) -> bytes:
-    """Matches a datagram, on any port, that has VXLAN's flags and a frame for a MAC with this prefix."""
+    """Matches a packet, of any protocol and port, that has VXLAN's flags and a frame for a MAC with this prefix."""
     has_flags = _payload(register, _PAYLOAD_TRANSPORT, 8, 4) + equals(register, b"\x08\0\0\0")
     return has_flags + _payload(register, _PAYLOAD_TRANSPORT, 16, len(mac_prefix)) + equals(register, mac_prefix)
 
 
+def resembles_fragment_for(register: int, port: int) -> bytes:
+    """Matches a payload that could be read as an IPv6 fragment header and the start of a datagram for this port."""
+    is_udp = _payload(register, _PAYLOAD_TRANSPORT, 0, 1) + equals(register, bytes((PROTOCOL_UDP,)))
+    offset = _payload(register, _PAYLOAD_TRANSPORT, 2, 2) + masked(register, b"\xff\xf8")
+    has_port = _payload(register, _PAYLOAD_TRANSPORT, 10, 2) + equals(register, port.to_bytes(2, "big"))
+    return is_udp + offset + equals(register, bytes(2)) + has_port
+
+
+def next_header(register: int) -> bytes:
+    """Loads ``ip6 nexthdr``."""
+    return _payload(register, _PAYLOAD_NETWORK, 6, 1)
+
+
 def has_next_header(register: int, number: int) -> bytes:
     """Matches ``ip6 nexthdr``."""
-    return _payload(register, _PAYLOAD_NETWORK, 6, 1) + equals(register, bytes((number,)))
+    return next_header(register) + equals(register, bytes((number,)))
 
 
 def set_destination_port(protocol: int, register: int) -> bytes:
