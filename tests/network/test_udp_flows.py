@@ -233,3 +233,30 @@ def test_a_confined_task_cannot_draw_a_published_port(lab: Lab, net: NetworkClie
                 drawn.add(client.recvfrom(1)[1][1])
     assert drawn
     assert drawn.isdisjoint(published)
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("ends", [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), (NODE6, CLIENT6)], ids=["ipv4", "ipv6"])
+def test_a_confined_task_gives_way_to_a_server_of_the_host(lab: Lab, net: NetworkClient, ends: tuple[str, str]) -> None:
+    """The server's port is one from which such tasks may send, and the task has used it first."""
+    node, client_address = ends
+    family, port = family_of(node), 51820
+    path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),), confined=True))
+    until(lambda: arrives(path, (client_address, 7), lab.client_path))
+    until(net.flows_settle)
+    with (
+        udp_socket(path, 2, family) as thief,
+        udp_socket(lab.client_path, 2, family) as client,
+        udp_socket(lab.node_path, 2, family) as server,
+    ):
+        thief.bind(("", port))
+        client.bind(("", 7000))
+        thief.sendto(b"?", (client_address, 7000))
+        assert client.recvfrom(1)[1][1] == port
+        server.bind(("", port))
+        assert net.reconcile() == []
+        thief.sendto(b"?", (client_address, 7000))
+        assert client.recvfrom(1)[1][1] != port
+        client.sendto(b"secret", (node, port))
+        assert server.recv(10) == b"secret"
+    assert net.reconcile() == []

@@ -4,6 +4,7 @@ The node and each router have one table per address family in use, with the same
 
     node    published, published_at              -> the router of the port's network
             published_ports                      the ports of both maps, from which no confined task may send
+            host_ports                           the UDP ports of the host's servers, likewise
             route_users                          who may connect to the routers' addresses for routes
             bridges    (link . link)             bridges in use, each paired with itself
             peers                                the other nodes, which may send VXLAN
@@ -72,6 +73,9 @@ _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESS
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 #: The node's set of the ports in either map.
 NODE_PUBLISHED_PORTS = "published_ports"
+#: The node's set of the UDP ports in `CONFINED_PORTS` on which programs of the host listen.
+NODE_HOST_PORTS = "host_ports"
+_SERVER_PORTS = (NODE_PUBLISHED_PORTS, NODE_HOST_PORTS)
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
 #: The node's sets that filter VXLAN.
@@ -89,7 +93,7 @@ NODE_HOST, ROUTER_HOST, ROUTE_HOST = 1, 2, 3
 #: The router's third address. It tells the node that a packet is from a confined task, whose link is in this group.
 CONFINED_HOST, CONFINED_GROUP = 4, 1
 #: The source ports of confined tasks begin with Linux's ephemeral ports. The spare ones lie above those.
-_CONFINED_PORTS, _SPARE_PORTS = range(32768, 65536), range(61000, 65536)
+CONFINED_PORTS, _SPARE_PORTS = range(32768, 65536), range(61000, 65536)
 
 
 def _address_type(family: Family) -> int:
@@ -102,6 +106,7 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
         ElementSet(NODE_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_AT, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
+        ElementSet(NODE_HOST_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
         ElementSet(NODE_ROUTE_USERS, (TYPE_UID,)),
         ElementSet(NODE_PEERS, (address,)),
         ElementSet(NODE_OVERLAYS, (TYPE_INET_SERVICE, TYPE_CLASSID)),
@@ -212,8 +217,10 @@ def _masquerade_confined_tasks(family: Family) -> list[NftRule]:
             *(x.source_address(family, R0), _is_uplink_host(family, CONFINED_HOST)),
             *(x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))),
         )
-        rules.append(_rule(*match, _from_port_in(NODE_PUBLISHED_PORTS), x.masquerade_to(_SPARE_PORTS, random=True)))
-        rules.append(_rule(*match, x.masquerade_to(_CONFINED_PORTS)))
+        rules += [
+            _rule(*match, _from_port_in(name), x.masquerade_to(_SPARE_PORTS, random=True)) for name in _SERVER_PORTS
+        ]
+        rules.append(_rule(*match, x.masquerade_to(CONFINED_PORTS)))
     return rules
 
 
@@ -295,7 +302,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     from_confined = (x.is_new_connection(R0), x.original_source(family, R0), _is_uplink_host(family, CONFINED_HOST))
     keep_ports = (
         _rule(*from_routers, _from_port_in(NODE_DATA_PATH_PORTS), x.drop()),
-        _rule(*from_confined, _from_port_in(NODE_PUBLISHED_PORTS), x.drop()),
+        *(_rule(*from_confined, _from_port_in(name), x.drop()) for name in _SERVER_PORTS),
     )
     return Ruleset(
         chains=(

@@ -14,11 +14,15 @@ from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import (
+    CONFINED_HOST,
+    CONFINED_PORTS,
     NODE_DATA_PATH_PORTS,
+    NODE_HOST_PORTS,
     NODE_PUBLISHED,
     NODE_PUBLISHED_AT,
     NODE_PUBLISHED_PORTS,
     NODE_ROUTE_USERS,
+    UPLINK_HOST_BITS,
     node_ruleset,
     port_words,
 )
@@ -26,7 +30,7 @@ from orch_network.datapath.tables import change_elements, repair_elements, repai
 from orch_network.errors import NetworkLimitExceeded
 from orch_network.host.forwarding import SYSCTLS, HostForwarding, legacy_tables, turn_on
 from orch_network.host.overlay_filter import Elements, OverlayFilter
-from orch_network.host.port_reservations import PortReservations
+from orch_network.host.port_reservations import PortReservations, udp_server_ports
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
@@ -76,6 +80,7 @@ class NodeTable:
         self._redirected_ports: set[int] = set()
         #: Whether UDP flows may have missed a change of any port, because of a restart, a repair or a new data path.
         self._doubts_all_ports = True
+        self._host_ports: set[int] = set()
         self._had_user_rules = False
         #: Whether the operator's chain was deleted with its rules, and has been empty since.
         self.has_lost_user_rules = False
@@ -164,7 +169,21 @@ class NodeTable:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
             conntrack.flush_untranslated(self._nftables.netlink, self._family, self._needs_translation)
             self._doubts_all_ports = True
+            self._host_ports.clear()
+        self.guard_host_ports()
         return repairs
+
+    def guard_host_ports(self) -> None:
+        """Keeps confined tasks from the ports of the host's UDP servers, whose datagrams they would get as replies."""
+        ports = {port for port in udp_server_ports() if port in CONFINED_PORTS}
+        repair_elements(self._nftables, {NODE_HOST_PORTS: {port_words("udp", port): b"" for port in ports}})
+
+        def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
+            return reply.port in ports and _is_confined(original.source) and reply.destination != original.source
+
+        if added := ports - self._host_ports:
+            conntrack.flush_udp(self._nftables.netlink, self._family, added, is_stale)
+        self._host_ports = ports
 
     def _check_user_rules(self) -> list[tuple[str, str]]:
         """Notices that a firewall reload has deleted the operator's rules. It may mean to, so they stay deleted."""
@@ -221,6 +240,10 @@ def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> Counter[bytes]:
 
 def _is_uplink(address: bytes) -> bool:
     return any(address in pool for pool in _UPLINK_POOLS)
+
+
+def _is_confined(address: bytes) -> bool:
+    return _is_uplink(address) and address[-1] % (1 << UPLINK_HOST_BITS) == CONFINED_HOST
 
 
 def _lost_rules_warning(family: Family) -> tuple[str, str]:
@@ -473,6 +496,12 @@ class HostNetwork:
             return []
         with self._nftables.full_repair():
             return [repair for table in self._tables.values() for repair in table.repair()]
+
+    def guard_host_ports(self) -> list[tuple[str, str]]:
+        """Follows the host's UDP servers. They come and go, so a change does not count as a repair."""
+        for table in self._tables.values():
+            table.guard_host_ports()
+        return []
 
     def remove_table(self) -> None:
         """Removes the ``orch`` tables, including the operator's chains, and the forwarding that they restrict."""

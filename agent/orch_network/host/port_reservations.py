@@ -22,7 +22,7 @@ from orch_network.addresses import IPV4, IPV6, Family, format_address, parse_add
 #: (host_ip, protocol, number), as ``PublishedPort.key``.
 PortKey = tuple[str, str, int]
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
-_LISTENING = "0A"
+_LISTENING, _UNCONNECTED = "0A", "07"
 _IP_FREEBIND = 15  # linux/in.h; it applies to IPv6 sockets too
 _MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 #: These identify the command lines of the proxy, the keeper and orch's HAProxy. Their listeners are not conflicts.
@@ -157,9 +157,22 @@ def _open_files(pid: str) -> Iterable[str]:
             yield os.readlink(f"/proc/{pid}/fd/{fd}")
 
 
+def udp_server_ports() -> set[int]:
+    """Returns the ports of the UDP sockets that take datagrams from anyone."""
+    return {port for _, port, state, _ in _sockets("udp") if state == _UNCONNECTED}
+
+
 def _sockets_at(key: PortKey) -> Iterable[str]:
     """Yields the sockets bound to a port, in the format of the links in /proc/PID/fd."""
     host_ip, protocol, number = key
+    for address, port, state, inode in _sockets(protocol):
+        is_bound = port == number and (protocol == "udp" or state == _LISTENING)
+        if is_bound and (not host_ip or _overlaps(_read_address(address), parse_address(host_ip, "host_ip"))):
+            yield f"socket:[{inode}]"
+
+
+def _sockets(protocol: str) -> Iterable[tuple[str, int, str, str]]:
+    """Yields the local address, port, state and inode of each socket in /proc/net."""
     for table in (protocol, f"{protocol}6"):
         try:
             with open(f"/proc/net/{table}", encoding="ascii") as file:
@@ -168,9 +181,7 @@ def _sockets_at(key: PortKey) -> Iterable[str]:
             continue  # a host without IPv6
         for words in map(str.split, lines):
             address, _, port = words[1].partition(":")
-            is_bound = int(port, 16) == number and (protocol == "udp" or words[3] == _LISTENING)
-            if is_bound and (not host_ip or _overlaps(_read_address(address), parse_address(host_ip, "host_ip"))):
-                yield f"socket:[{words[9]}]"
+            yield address, int(port, 16), words[3], words[9]
 
 
 def _read_address(text: str) -> bytes:

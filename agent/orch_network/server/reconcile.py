@@ -155,6 +155,7 @@ def _steps(controller: NetworkController) -> Iterator[Step]:
         partial(_compact, controller),
         partial(_repair_mounts, controller),
         controller.node.repair_table,
+        controller.node.guard_host_ports,
     ]
     steps.append(lambda: controller.node.repair_uplinks(controller.routers.values()))
     steps += [controller.publisher.retry_reservations, controller.parents.remove_stale, controller.encryption.repair]
