@@ -173,9 +173,10 @@ def test_a_router_stays_one(lab: Lab, private: str) -> None:
     lab.kill()
     with start(lab) as net:
         assert_reaches(lab.client_path, private)
-        assert until(lambda: arrives(lab.client_path, (PRIVATE[0], 9), private, source=ROUTER[0])) == ROUTER[0]
+        unused = "169.254.99.2"
+        assert until(lambda: arrives(lab.client_path, (PRIVATE[0], 9), private, source=unused)) == unused
         net.port_patch(PublishedPort("udp", 80, DUAL.id, "id-web", 80, endpoints=WEB))
-        assert not arrives(lab.client_path, (lab.NODE_ADDRESS, 80), lab.task_path("web"), source="169.254.99.2")
+        assert not arrives(lab.client_path, (lab.NODE_ADDRESS, 80), lab.task_path("web"), source=unused)
         net.forwarding_set("own")
         assert_closed(lab, private)
         net.shutdown(remove=True)
