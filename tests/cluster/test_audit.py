@@ -52,7 +52,7 @@ def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) 
 def test_any_manager_shows_all_denials(healthy_cluster: Playground) -> None:
     """Denials by role, quota, allowance and node appear with their original caller, whichever manager recorded them."""
     follower, other = sorted({1, 2, 3} - {healthy_cluster.leader()})
-    healthy_cluster.orch("team", "set", "shop", "--tasks", "1", "--memory", "1G")
+    healthy_cluster.orch("team", "set", "shop", "--adopt", "--tasks", "1", "--memory", "1G")
     healthy_cluster.orch("team", "set", "shop", "--memory", "unlimited")
     config = healthy_cluster.user("dave", "--team=shop")
     listed = healthy_cluster.orch("team", "ls", "--format={{.Name}}, {{.Members}}, {{.Tasks}}, {{.Memory}}").stdout

@@ -215,7 +215,7 @@ def test_a_member_stays_within_the_team(docker: DockerCli, playground: Playgroun
     with playground.team("files", kept=["files"]):
         env = user_env(playground, tmp_path, "finn", "--team=files")
         docker("run", "--name=files_own", "--network=none", "test:1", "true", env=env)
-        assert "team files has only" in docker("commit", "files_own", "test:1", env=env, ok=False).stderr
+        assert "team files builds only" in docker("commit", "files_own", "test:1", env=env, ok=False).stderr
         docker("commit", "files_own", "files_image", env=env)
         docker("rmi", "files_image")
         assert "no such container" in docker("cp", "files:/host", "-", env=env, ok=False).stderr.lower()
