@@ -4,6 +4,7 @@ The node and each router have one table per address family in use, with the same
 
     node    published, published_at              -> the router of the port's network
             published_ports                      the ports of both maps, from which no confined task may send
+            host_ports                           the UDP ports of the host's servers, likewise
             route_users                          who may connect to the routers' addresses for routes
             bridges    (link . link)             bridges in use, each paired with itself
             peers                                the other nodes, which may send VXLAN
@@ -72,6 +73,9 @@ _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESS
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 #: The node's set of the ports in either map.
 NODE_PUBLISHED_PORTS = "published_ports"
+#: The node's set of the UDP ports in `CONFINED_PORTS` on which programs of the host listen.
+NODE_HOST_PORTS = "host_ports"
+_SERVER_PORTS = (NODE_PUBLISHED_PORTS, NODE_HOST_PORTS)
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
 #: The node's sets that filter VXLAN.
@@ -89,7 +93,7 @@ NODE_HOST, ROUTER_HOST, ROUTE_HOST = 1, 2, 3
 #: The router's third address. It tells the node that a packet is from a confined task, whose link is in this group.
 CONFINED_HOST, CONFINED_GROUP = 4, 1
 #: The source ports of confined tasks begin with Linux's ephemeral ports. The spare ones lie above those.
-_CONFINED_PORTS, _SPARE_PORTS = range(32768, 65536), range(61000, 65536)
+CONFINED_PORTS, _SPARE_PORTS = range(32768, 65536), range(61000, 65536)
 
 
 def _address_type(family: Family) -> int:
@@ -102,6 +106,7 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
         ElementSet(NODE_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_AT, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
+        ElementSet(NODE_HOST_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
         ElementSet(NODE_ROUTE_USERS, (TYPE_UID,)),
         ElementSet(NODE_PEERS, (address,)),
         ElementSet(NODE_OVERLAYS, (TYPE_INET_SERVICE, TYPE_CLASSID)),
@@ -165,9 +170,12 @@ def _only_own_links() -> tuple[NftRule, ...]:
     )
 
 
+def _to_overlay_port() -> bytes:
+    return x.layer4_protocol(R0) + x.destination_port(R1) + x.member(NODE_OVERLAY_PORTS, R0)
+
+
 def _vxlan_from_stranger(family: Family) -> tuple[bytes, ...]:
-    to_overlay_port = (x.layer4_protocol(R0), x.destination_port(R1), x.member(NODE_OVERLAY_PORTS, R0))
-    return *to_overlay_port, x.source_address(family, R0), x.not_member(NODE_PEERS, R0)
+    return _to_overlay_port(), x.source_address(family, R0), x.not_member(NODE_PEERS, R0)
 
 
 def _only_vxlan_of_nodes(family: Family) -> tuple[NftRule, ...]:
@@ -209,8 +217,10 @@ def _masquerade_confined_tasks(family: Family) -> list[NftRule]:
             *(x.source_address(family, R0), _is_uplink_host(family, CONFINED_HOST)),
             *(x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))),
         )
-        rules.append(_rule(*match, _from_port_in(NODE_PUBLISHED_PORTS), x.masquerade_to(_SPARE_PORTS, random=True)))
-        rules.append(_rule(*match, x.masquerade_to(_CONFINED_PORTS)))
+        rules += [
+            _rule(*match, _from_port_in(name), x.masquerade_to(_SPARE_PORTS, random=True)) for name in _SERVER_PORTS
+        ]
+        rules.append(_rule(*match, x.masquerade_to(CONFINED_PORTS)))
     return rules
 
 
@@ -257,9 +267,15 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
         x.is_new_connection(R0),
         x.drop(),
     )
+    # Such a packet would join a connection of the router. Another link may have addresses in the pool too.
+    poses_as_router = _rule(*from_uplink_pool, *not_from_routers, x.fails_reverse_path(R0), x.drop())
     incoming = _only_vxlan_of_nodes(family)
     if family is IPV4:
         incoming += (keep_loopback_closed,)
+    else:
+        # A node sends no extension headers, but its tasks can (`_drop_crafted_packets`). Fragments are whole by now.
+        has_extension = (x.next_header(R0), x.differs(R0, bytes((x.PROTOCOL_UDP,))))
+        incoming += (_rule(*has_extension, _to_overlay_port(), x.immediate(R0, _FROM_STRANGER), x.set_priority(R0)),)
     forward: tuple[NftRule, ...] = (
         # Once it is masqueraded, by orch or by another program, the other node would take it for this node's.
         _rule(*_vxlan_from_stranger(family), x.destination_address(family, R0), x.member(NODE_PEERS, R0), x.drop()),
@@ -286,11 +302,12 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     from_confined = (x.is_new_connection(R0), x.original_source(family, R0), _is_uplink_host(family, CONFINED_HOST))
     keep_ports = (
         _rule(*from_routers, _from_port_in(NODE_DATA_PATH_PORTS), x.drop()),
-        _rule(*from_confined, _from_port_in(NODE_PUBLISHED_PORTS), x.drop()),
+        *(_rule(*from_confined, _from_port_in(name), x.drop()) for name in _SERVER_PORTS),
     )
     return Ruleset(
         chains=(
             (Chain(limits.USER_CHAIN), None),
+            (Chain("sources", "filter", HOOK_PREROUTING, PRIORITY_RAW), (poses_as_router,)),
             (_nat("prerouting", HOOK_PREROUTING, PRIORITY_DSTNAT), publish),
             (_nat("output", HOOK_OUTPUT, PRIORITY_DSTNAT), publish),
             (_filter("routes", HOOK_OUTPUT), only_haproxy),
@@ -313,18 +330,20 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     )
 
 
-def _drop_crafted_packets(family: Family, to_uplink: Sequence[bytes]) -> list[NftRule]:
+def _drop_crafted_packets(family: Family, to_uplink: Sequence[bytes], vxlan_port: int) -> list[NftRule]:
     """Returns the rules against packets with which raw sockets would get around the other rules."""
     matches = [
         # These skip NAT and all rules about new connections.
         x.has_no_connection(R0),
         # A sender can have the network card write a checksum over any two bytes, such as the port, after the last rule.
-        # It cannot disguise both the port and the content.
-        x.layer4_protocol(R0) + x.equals(R0, bytes((x.PROTOCOL_UDP,))) + x.is_vxlan_for(R0, mac_prefix(family)),
+        # It can disguise the protocol, the port or the content, but only one of them.
+        x.is_vxlan_for(R0, mac_prefix(family)),
     ]
     if family is IPV6:
         # Rules and connection tracking may disagree on the ports behind these. Fragments are reassembled by now.
         matches += [x.has_next_header(R0, number) for number in _IPV6_EXTENSION_HEADERS]
+        # That checksum can also turn the protocol into an extension header. Nodes take VXLAN behind none but this one.
+        matches.append(x.resembles_fragment_for(R0, vxlan_port))
     return [_rule(*to_uplink, match, x.drop()) for match in matches]
 
 
@@ -451,7 +470,7 @@ def router_ruleset(
             # A datagram for a port without tasks ends here. Otherwise its untranslated conntrack entry would be
             # stored, and would keep the sender from the next task.
             (_filter("input", HOOK_INPUT), (_rule(*is_udp, x.reject_closed_port(family)),)),
-            (_filter("forward", HOOK_FORWARD), (*_drop_crafted_packets(family, to_uplink), *egress)),
+            (_filter("forward", HOOK_FORWARD), (*_drop_crafted_packets(family, to_uplink, vxlan_port), *egress)),
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (
