@@ -90,7 +90,7 @@ def _facts(summary: TeamSummary) -> Iterator[tuple[str, str]]:
     yield "Names", team_names(team.name) + _except(team.reserved_names)
     yield (
         "Images",
-        f"builds {team.name}_* and {team.name}-*_*{_except(team.reserved_images)}; runs all but other teams'",
+        f"builds {team.name}_* and {team.name}-*_*{_except(team.reserved_images)}; can read all images",
     )
     yield "Directories", ", ".join(_directories(team))
     others = (item for item in team.privileges if not item.startswith((BIND, BIND_READ_ONLY, DOCKER_API)))
