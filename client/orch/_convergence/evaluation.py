@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from orch_model.enums import enum_word
+from orch_model.ingress.rules import routes_to_tasks
 from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import PROMOTION_WAIT, awaits_promotion, canary_count, has_canary, promotion_wait
@@ -26,6 +27,7 @@ from orch_model.services.modes import (
     monitor_ms,
     slot_of,
 )
+from orch_model.services.releases import has_candidate
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
@@ -359,9 +361,14 @@ def _verdict(
 
 
 def _may_skip_monitor(service: Service, live: list[Task]) -> bool:
-    """Returns whether health checks end the wait for an update. A period that a user has lengthened is waited out."""
+    """Returns whether health checks end the wait for an update.
+
+    They do not if a user has lengthened the period, or if requests may still fail the update.
+    """
     is_lengthened = monitor_ms(service.spec.update) > defaults.UPDATE_MONITOR_MS
-    return bool(live) and all(map(_is_verified, live)) and not is_lengthened
+    if is_lengthened or (routes_to_tasks(service.spec) and has_candidate(service)):
+        return False
+    return bool(live) and all(map(_is_verified, live))
 
 
 def _is_verified(task: Task) -> bool:

@@ -48,11 +48,13 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
     """Starts a new trial for a decided service that does not work now. A deploy answers for all its services."""
     if service.outcome not in (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_FAILED):
         return
+    if fails_requests(service):  # only a new update compares the versions again
+        return
     retried = copy_of(service)
     start_trial(retried, now_ms)
     tasks = reader.find(Task, service_id=service.id)
     is_well = judge(_evidence(reader, retried, tasks, now_ms)).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
-    if not is_well or fails_requests(service):
+    if not is_well:
         start_trial(service, now_ms)
 
 

@@ -107,11 +107,17 @@ def test_a_passed_health_check_ends_the_wait(state: types.UpdateState.ValueType)
     assert stack.status(0) == 0
 
 
-def test_a_long_monitor_period_is_waited_out() -> None:
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_a_long_or_routed_monitor_period_is_waited_out(*, is_routed: bool) -> None:
     """The update may still be rolled back, although its task is healthy."""
     stack = Stack("web")
     web = stack.services["web"]
-    web.update_status.state, web.spec.update.monitor_ms = types.UPDATE_STATE_UPDATING, 20_000
+    web.update_status.state = types.UPDATE_STATE_UPDATING
+    if is_routed:
+        web.spec.endpoint.routes.add(host="shop.localhost", port=80)
+        web.previous_spec.SetInParent()
+    else:
+        web.spec.update.monitor_ms = 20_000
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
     assert stack.status(10) is None
     web.update_status.state = types.UPDATE_STATE_COMPLETED
