@@ -19,7 +19,7 @@ from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentChange, Replacement, StatusBatch, TaskStatusUpdate
+from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentSet, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeListResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
 from orch_proto.types_pb2 import Platform, Resources, TaskState, TaskStatus
@@ -195,7 +195,7 @@ class SimulatedAgent:
             await self._report(registry, session)
             session.wake.clear()
             if parts := [message.assignments for message in await registry.distributor.take_assignments(session)]:
-                self._take([change for part in parts for change in part.changes], complete=complete)
+                self._take(parts, complete=complete)
                 complete = False
                 registry.distributor.confirmed(session, parts[-1].results_in)
             registry.distributor.broadcaster.finished(session)
@@ -230,7 +230,8 @@ class SimulatedAgent:
 
     # ---- tasks ---------------------------------------------------------------------------------------
 
-    def _take(self, changes: list[AssignmentChange], *, complete: bool) -> None:
+    def _take(self, parts: list[AssignmentSet], *, complete: bool) -> None:
+        changes = [change for part in parts for change in part.changes]
         if complete:
             retained = {change.assignment.task.id for change in changes if change.assignment.HasField("task")}
             for task_id in [item for item in self._local if item not in retained]:

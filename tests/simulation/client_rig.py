@@ -29,7 +29,7 @@ def virtual_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: unix_ms() / 1000)
     for module in ("_convergence.wait", "_convergence.watch", "_convergence.removal", "_stacks"):
         monkeypatch.setattr(f"orch.{module}.time", clock)
-    for module in ("_nodes", "_services", "_stacks"):
+    for module in ("_nodes", "_services", "_stacks", "_status"):
         monkeypatch.setattr(f"orch.{module}.now_unix_ms", unix_ms)
 
 
@@ -49,7 +49,9 @@ class _Control:
 
 def client(cluster: Cluster) -> orch.Client:
     connection = cast("Any", SimpleNamespace(control=_Control(cluster), on_notice=print))
+    connection.allowing_stale = lambda: connection
     handles = {"services": orch.Services, "stacks": orch.Stacks, "nodes": orch.Nodes, "containers": orch.Containers}
+    handles |= {"jobs": orch.Jobs, "cluster": orch.ClusterHandle}
     return cast("orch.Client", SimpleNamespace(**{name: handle(connection) for name, handle in handles.items()}))
 
 

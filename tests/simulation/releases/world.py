@@ -1,0 +1,192 @@
+"""A cluster with visitors, and what a user can observe of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any
+
+from orch_cli.output.releases import history_rows
+from orch_manager.control.volume_transfers.service import _Transfer
+from orch_model.status.problem import ClusterProblem
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.dispatcher_pb2 import TrafficReport
+from orch_proto.node_pb2 import RelayCall, VolumeReport
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import LOCAL
+from orch_rpc.errors import Unavailable
+from simulation.client_rig import client
+from simulation.releases.nodes import Backend, Facts, Process, ProgramNode
+from simulation.releases.stacks import HOST, MONITOR_S, File, Shape
+from simulation.shop_rig import Cluster
+
+_REPORT_S = 5
+_CALM_S = MONITOR_S + 10
+
+
+@dataclass(frozen=True)
+class View:
+    """What a user finds at one moment."""
+
+    processes: list[Process] = field(default_factory=list)
+    #: The entrances at which a good program answers.
+    answering: frozenset[str] = frozenset()
+    #: The entrances that send some requests to a port on which nothing listens.
+    misdirected: frozenset[str] = frozenset()
+    proxy_protocol: bool = False
+    #: The outcomes that `orch stack history` prints, by version.
+    history: dict[int, str] = field(default_factory=dict)
+    problems: list[ClusterProblem] = field(default_factory=list)
+
+    def of(self, role: str) -> list[Process]:
+        return [each for each in self.processes if each.role == role]
+
+    @property
+    def good_sites(self) -> list[Process]:
+        return [each for each in self.of("site") if each.program == "good"]
+
+
+class World(Cluster):
+    """Three nodes, a client, and the user's own notes."""
+
+    def __init__(self, shape: Shape) -> None:
+        super().__init__(1, nodes=0)
+        self.shape, self.facts, self.api = shape, Facts(), client(self)
+        self.nodes = [ProgramNode(number, self.facts) for number in range(3)]
+        self.agents = list(self.nodes)
+        self.requests_per_s = 10
+        #: The file that was last deployed or restored, and the file of each version.
+        self.file = File(release=0)
+        self.versions: dict[int, File] = {}
+        self.drained: set[str] = set()
+
+    @property
+    def site(self) -> str:
+        return f"shop_{self.file.name}"
+
+    @property
+    def usable_nodes(self) -> list[ProgramNode]:
+        """The nodes that could run the site with its data."""
+        nodes = [node for node in self.nodes if node.connected and node.node_id not in self.drained]
+        return [node for node in nodes if node.disk["shop_data"] == self.facts.writes["shop_data"]]
+
+    @property
+    def processes(self) -> dict[str, Process]:
+        return {key: process for node in self.nodes for key, process in node.processes.items()}
+
+    async def start(self) -> None:
+        await super().start()
+        self.stop_checking()  # those invariants share rules with the manager
+        self._tasks.append(asyncio.create_task(self._visit()))
+        await asyncio.sleep(1)
+
+    async def settle(self) -> None:
+        """Waits until no program that works has started or stopped for a while. Crash loops never end."""
+        last, calm_s = None, 0
+        for _ in range(100):
+            now = {key for key, each in self.processes.items() if each.role == "site" and "crashes" not in each.program}
+            calm_s = calm_s + _REPORT_S if now == last else 0
+            if calm_s >= _CALM_S:
+                self._fail_on_dead_loops()
+                return
+            last = now
+            await asyncio.sleep(_REPORT_S)
+        raise AssertionError("the cluster keeps replacing tasks that work")
+
+    async def history(self) -> dict[int, str]:
+        rows = history_rows(await self.api.stacks.history("shop"), in_full=False)
+        for row in rows:
+            self.versions.setdefault(int(row["Version"]), replace(self.file, is_mixed=True))
+        return {int(row["Version"]): row["Outcome"] for row in rows}
+
+    async def look(self) -> View:
+        nodes = [node for node in self.nodes if node.connected]
+        reached = [(each.entrance, self._listener(each)) for node in nodes for each in node.backends()]
+        sites = [(entrance, each) for entrance, each in reached if each and each.role == "site"]
+        return View(
+            list(self.processes.values()),
+            frozenset(entrance for entrance, each in sites if each.program == "good"),
+            frozenset(entrance for entrance, each in reached if each is None),
+            any(service.proxy_protocol for node in nodes for service in node.services),
+            await self.history(),
+            await self.api.cluster.status("shop"),
+        )
+
+    def _listener(self, backend: Backend) -> Process | None:
+        process = self.processes.get(backend.task_id)
+        return process if process and backend.port in (None, process.port) else None
+
+    async def _visit(self) -> None:
+        """Sends requests to the route through the first node that is up. All nodes report what they have counted."""
+        registry = self.manager.registry
+        while self.shape.route:
+            await asyncio.sleep(_REPORT_S)
+            nodes = [node for node in self.nodes if node.node_id in registry.sessions]
+            for node in nodes:
+                report = TrafficReport(period_ms=_REPORT_S * 1000)
+                if node is nodes[0] and self.requests_per_s:
+                    self._count_requests(node, report)
+                registry.traffic.record(node.node_id, report)
+
+    def _count_requests(self, node: ProgramNode, report: TrafficReport) -> None:
+        total = self.requests_per_s * _REPORT_S
+        routed = [each for each in node.backends() if each.entrance == "route"]
+        for service in (each for each in node.services if each.routes):
+            backends = [each for each in routed if each.service_id == service.service_id]
+            counts = {
+                version: report.counts.add(service_id=service.service_id, host=HOST, spec_version=version)
+                for version in {0, *(each.version for each in backends)}
+            }
+            for backend in backends:
+                process, share = self._listener(backend), total // len(backends)
+                for count in (counts[0], counts[backend.version]):
+                    count.requests += share
+                    count.errors += share if process is None or process.program == "answers 500" else 0
+            if not backends and service.idle_after_ms:
+                counts[0].in_flight = total
+                self.manager.registry.traffic.record_requests(node.node_id, [service.service_id])
+            elif not backends:
+                counts[0].requests = counts[0].errors = total
+
+    async def move_volume(self, name: str, target: str) -> None:
+        """Runs the leader's part of `orch volume move`."""
+        calling_as(LOCAL, "Control/TransferVolume")
+        request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, target=target)
+        streams: Any = _Relays(self.nodes)
+        await _Transfer(self.manager.control._transfers, streams, request).run(None)
+
+
+class _Relays:
+    """Copies volumes between simulated disks, in place of `TransferStreams`."""
+
+    def __init__(self, nodes: list[ProgramNode]) -> None:
+        self._nodes = {node.node_id: node for node in nodes}
+        self._read: dict[str, int] = {}
+
+    def say(self, _text: str) -> None:
+        pass
+
+    async def send(self, _output: object) -> None:
+        pass
+
+    @asynccontextmanager
+    async def open(self, what: str, node_id: str, call: RelayCall) -> AsyncIterator[tuple[Any, VolumeReport]]:
+        node, name = self._nodes[node_id], call.volume_read.name or call.volume_write.name
+        if not node.connected:
+            raise Unavailable(what, f"node {node_id} is unreachable")
+
+        async def report() -> VolumeReport:
+            return VolumeReport(fingerprint="same")
+
+        async def step(*, end_of_data: bool = False) -> VolumeReport:
+            if call.HasField("volume_read"):
+                self._read[name] = node.disk[name]
+            elif not end_of_data:
+                node.write(name, self._read[name])
+            return await report()
+
+        end = SimpleNamespace(step=step, write=None, reports=SimpleNamespace(get=report))
+        yield end, VolumeReport(is_empty=not node.disk[name])
