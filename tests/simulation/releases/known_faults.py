@@ -42,9 +42,7 @@ def _just_deployed(story: Story, program: str) -> bool:
 
 DOWN = "keeps_serving: the site is down"
 NO_RUN = "keeps_serving: the scheduled job ran 0 times"
-STUCK = "goes_as_far_as_asked: a good release is stuck"
 NOT_RESTORED = "rollback_restores: the restored version does not run"
-SERVICE_NOT_RESTORED = "rollback_restores: the service's last version does not run"
 REQUESTS_FAIL = "all_is_well_is_true: requests fail"
 FALSE_SUCCESS = "success_means_done: a program that cannot run has succeeded"
 FALSE_HISTORY = "verdicts_agree: a version that cannot work is recorded as succeeded"
@@ -76,7 +74,11 @@ FAULTS = [
     Fault(
         "unplaceable-pod-stops-serving",
         [DOWN],
-        lambda s: s.shape.pod and _just_deployed(s, "unplaceable") and len(s.before.good_sites) > min(s.counts),
+        lambda s: (
+            s.shape.pod
+            and _just_deployed(s, "unplaceable")
+            and (s.shape.order == "stop-first" or len(s.before.good_sites) > min(s.counts))
+        ),
     ),
     Fault(
         "new-service-is-not-monitored",
@@ -84,6 +86,22 @@ FAULTS = [
         lambda s: (
             s.shape.health_check and _just_deployed(s, "crashes late") and (_changed(s, "name") or not s.before.history)
         ),
+    ),
+    Fault("waiting-service-stops-scheduled-job", [NO_RUN], _awaits_migration),
+    Fault(
+        "idle-service-wakes-as-the-candidate",
+        [DOWN],
+        lambda s: s.just_did(ops.FallAsleep) and s.last.file.program != "good",
+    ),
+    Fault(
+        "unplaceable-candidate-stops-healing",
+        [DOWN],
+        lambda s: s.last.file.program == "unplaceable" and s.just_did(ops.LoseNode, ops.Drain),
+    ),
+    Fault(
+        "new-leader-accepts-failing-requests",
+        [DOWN],
+        lambda s: _just_deployed(s, "answers 500") and s.just_did(ops.ChangeLeader),
     ),
     # Volumes, and requests that fail outside a release.
     Fault("all-requests-fail-all-is-well", [REQUESTS_FAIL], lambda s: not s.now.good_sites),

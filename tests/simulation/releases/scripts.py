@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from simulation.releases.operations import (
+    ChangeLeader,
     Deploy,
     DeployWorker,
     Drain,
@@ -70,4 +71,18 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
     "service-rollback-splits-pod": (Shape(pod=True), Deploy(), Deploy(), RollBackService()),
     "unplaceable-pod-stops-serving": (Shape(replicas=1, pod=True), Deploy(), Scale(4), Deploy("unplaceable")),
     "new-service-is-not-monitored": (Shape(), Deploy("crashes late")),
+    "waiting-service-stops-scheduled-job": (
+        Shape(migration="job", schedule=True),
+        Deploy(),
+        Deploy(migration="fails"),
+        RunJob(),
+    ),
+    "idle-service-wakes-as-the-candidate": (Shape(route=True, idle=True), Deploy(), FallAsleep(), Deploy("crashes")),
+    "unplaceable-candidate-stops-healing": (Shape(replicas=1), Deploy(), Deploy("unplaceable"), LoseNode(0)),
+    "new-leader-accepts-failing-requests": (
+        Shape(route=True, failure_action="rollback"),
+        Deploy(),
+        Deploy("answers 500", hurry=True),
+        ChangeLeader(),
+    ),
 }
