@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from hypothesis import event
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
@@ -113,5 +112,5 @@ class Releases(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         if self.player is not None:
-            event(f"known fault: {self.fault or 'none'}")
+            print(f"known fault: {self.fault or 'none'}")
             self.player.close()
