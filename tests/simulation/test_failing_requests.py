@@ -152,6 +152,8 @@ def test_a_release_that_continues_has_still_failed() -> None:
         last = await last_progress(client(site.cluster).services.wait("shop_web"))
         assert last.services[0].state == "failed"
         assert problems(site.cluster)["service/shop_web/update"].command == "orch service rollback shop_web"
+        await site.release("bad", 10)
+        assert site.outcome == objects.RELEASE_OUTCOME_FAILED, "the same file again proves nothing"
         await site.cluster.roll_back()
         assert (site.serving, problems(site.cluster)) == ({"old": 3}, {})
 
