@@ -380,3 +380,11 @@ def test_names_resolve_to_the_same_stack_first(net: NetworkClient) -> None:
     assert addresses(resolve(path, "db.front")) == ["10.0.1.3"]
     outsider = net.attach(replace(task("proxy", "10.0.1.6"), stack_id="c"))
     assert addresses(resolve(outsider, "db")) == ["10.0.1.2", "10.0.1.3"]
+
+
+def test_a_huge_query_is_not_parsed(net: NetworkClient, path: str) -> None:
+    """Thousands of labels would take milliseconds, in which other stacks get no answers."""
+    query = b"\0\1\0\0\0\1\0\0\0\0\0\1" + b"\3web\0\0\1\0\1" + b"\1a" * 4000 + bytes(11)
+    with udp_socket(path) as client:
+        client.sendto(query, ("127.0.0.11", 53))
+    assert until(lambda: net.stats()["dns_queries"]) == {"malformed": 1}

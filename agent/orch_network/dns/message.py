@@ -16,6 +16,8 @@ MIN_UDP_BYTES = 512
 #: The advertised EDNS payload size, which avoids fragmentation on any path.
 EDNS_UDP_BYTES = 1232
 _MAX_UDP_BYTES = 65_507
+#: Where the search for a query's EDNS record ends, which limits its cost. Two names of full length fit before it.
+_LAST_RECORD_OFFSET = 600
 _FLAG_QR, _FLAG_AA, _FLAG_TC, _FLAG_RD, _FLAG_RA = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
 _HEADER = struct.Struct(">HHHHHH")
 _RECORD = struct.Struct(">HHIH")
@@ -117,7 +119,8 @@ def _find_edns(data: bytes, offset: int, records: int) -> tuple[int, int | None]
 
 
 def _skip_name(data: bytes, offset: int) -> int:
-    while offset < len(data):
+    end = min(len(data), _LAST_RECORD_OFFSET)
+    while offset < end:
         length = data[offset]
         if length == 0:
             return offset + 1
@@ -126,7 +129,7 @@ def _skip_name(data: bytes, offset: int) -> int:
         if length > 63:
             break
         offset += 1 + length
-    raise MalformedMessage("a record's name is truncated")
+    raise MalformedMessage("a record's name is truncated or too far into the query")
 
 
 @dataclass(frozen=True, slots=True)
