@@ -272,3 +272,28 @@ def test_a_neighbour_cannot_pose_as_a_router(lab: Lab, private: str, version: in
         stranger.sendto(b"forged", source)
         server.sendto(b"real", source)
         assert client.recv(10) == b"real"
+
+
+@pytest.mark.promise
+@pytest.mark.usefixtures("private")
+@pytest.mark.parametrize(("node", "peer"), [(Lab.NODE_ADDRESS, "10.0.1.6"), ("2001:db8::1", "fd00:1::6")])
+def test_a_neighbour_cannot_pose_as_a_task(lab: Lab, node: str, peer: str) -> None:
+    """It sends to a published port from a task's address, so that what the server sends there looks like a reply."""
+    family, web = family_of(node), lab.task_path("web")
+    with start(lab) as net:
+        path = net.attach(Task("peer", (TaskAddress(DUAL.id, "10.0.1.6", "fd00:1::6"),)))
+        net.port_patch(PublishedPort("udp", 81, DUAL.id, "id-web", 81, endpoints=WEB))
+        until(net.flows_settle)
+    until(partial(arrives, lab.client_path, (node, 81), web))
+    ip(lab.client_path, f"addr add {peer} dev out0 nodad")
+    with (
+        udp_socket(web, 2, family) as server,
+        udp_socket(path, 2, family) as real,
+        udp_socket(lab.client_path, 2, family) as stranger,
+    ):
+        for end, address in ((server, ""), (real, peer), (stranger, peer)):
+            end.bind((address, 81))
+        stranger.sendto(b"?", (node, 81))
+        assert server.recvfrom(1)[1][0] in (DUAL.gateway, DUAL.gateway6)
+        server.sendto(b"secret", (peer, 81))
+        assert real.recv(10) == b"secret"

@@ -25,7 +25,7 @@ from network.netlab import (
     vxlan_packet,
 )
 from orch_network.limits import VXLAN_PORT
-from orch_network.protocol import Peer, Remote, Task, TaskAddress
+from orch_network.protocol import Peer, PublishedPort, Remote, Task, TaskAddress
 from process_state import in_network_namespace
 
 pytestmark = pytest.mark.promise
@@ -205,3 +205,26 @@ def test_vxlan_behind_an_extension_header_is_dropped(wire: Wire, lab: Lab, net: 
             sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_DSTOPTS, options)
             sender.sendto(vxlan_packet(VNI, wire.node, VICTIM, 7, data), (wire.node, VXLAN_PORT))
     assert wire.victim.recv(4) == b"node"
+
+
+def test_a_task_gets_no_connection_to_a_port_of_its_network(wire: Wire, lab: Lab, net: NetworkClient) -> None:
+    """Its own connection from that port expires after the router, so only the router takes the client's for a reply."""
+    family, path = family_of(wire.node), attach_attacker(net)
+    net.port_patch(PublishedPort("tcp", 443, BACK.id, "id-web", 443, endpoints=("10.0.2.6", "fd00:2::6")))
+    until(lambda: arrives(path, (wire.sender, 7), lab.client_path))
+    ttl = (
+        (socket.SOL_IP, socket.IP_TTL) if family == socket.AF_INET else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)
+    )
+    # The node limits the rate of its errors, so an attacker can avoid them.
+    quiet = "chain output { type filter hook output priority 0; ct state related drop; }"
+    tool(lab.node_path, "nft", f"table inet quiet {{ {quiet}; }}")
+    with (
+        in_network_namespace(path, socket.socket, family) as attacker,
+        in_network_namespace(lab.client_path, socket.socket, family) as client,
+    ):
+        attacker.setsockopt(*ttl, 2)
+        for end, port, other in ((attacker, 443, (wire.sender, 40_000)), (client, 40_000, (wire.node, 443))):
+            end.bind(("", port))
+            end.settimeout(0.3)
+            assert end.connect_ex(other) != 0
+            attacker.setsockopt(*ttl, 64)

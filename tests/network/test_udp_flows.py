@@ -190,17 +190,20 @@ def test_other_flows_are_neither_parsed_nor_deleted(lab: Lab, net: NetworkClient
 
 @pytest.mark.promise
 @pytest.mark.parametrize("ends", [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), (NODE6, CLIENT6)], ids=["ipv4", "ipv6"])
-@pytest.mark.parametrize("confined", [False, True], ids=["administrators", "team"])
-def test_a_confined_task_gets_no_datagrams_of_others(
-    lab: Lab, net: NetworkClient, ends: tuple[str, str], *, confined: bool
+@pytest.mark.parametrize(("kind", "kept"), [("administrators", (123, 514, 51820)), ("team", ()), ("isolated", ())])
+def test_a_task_gets_no_datagrams_of_others(
+    lab: Lab, net: NetworkClient, ends: tuple[str, str], kind: str, kept: tuple[int, ...]
 ) -> None:
-    """It sends to a client from a server's port. Other tasks keep that port, and get the client's next datagram."""
+    """It sends to a client from a server's port. If it keeps that port, it gets the client's next datagram."""
     node, client_address = ends
     family = family_of(node)
     host_port = 123
     published = [port_of("a"), port_of("c", 515), port_of("a", 51820), replace(port_of("c", 51821), host_ip=node)]
+    network = replace(NETWORKS[0], id="net3", isolated=True) if kind == "isolated" else NETWORKS[0]
+    net.network_set(network)
+    published[0] = replace(published[0], network_id=network.id)
     net.ports_set(published)
-    path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),), confined=confined))
+    path = net.attach(Task("thief", (TaskAddress(network.id, "10.0.1.66", "fd00:1::66"),), confined=kind == "team"))
     until(lambda: arrives(path, (client_address, 7), lab.client_path))
     until(net.flows_settle)
     for port in (host_port, *(each.published for each in published)):
@@ -213,7 +216,7 @@ def test_a_confined_task_gets_no_datagrams_of_others(
             _, seen_as = client.recvfrom(1)
             client.sendto(b"secret", (node, port))
             client.sendto(b"answer", seen_as)
-            assert thief.recv(100) == (b"answer" if confined else b"secret"), port
+            assert thief.recv(100) == (b"secret" if port in kept else b"answer"), port
     assert net.reconcile() == []
 
 

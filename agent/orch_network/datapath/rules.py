@@ -3,8 +3,9 @@
 The node and each router have one table per address family in use, with the same rules::
 
     node    published, published_at              -> the router of the port's network
-            published_ports                      the ports of both maps, from which no confined task may send
-            host_ports                           the UDP ports of the host's servers, likewise
+            published_ports                      the ports of both maps, from which tasks may not send
+            publishers (router . protocol . port)  the exceptions: each port's own network, without confined tasks
+            host_ports                           the host's UDP servers, from whose ports no confined task may send
             route_users                          who may connect to the routers' addresses for routes
             bridges    (link . link)             bridges in use, each paired with itself
             peers                                the other nodes, which may send VXLAN
@@ -73,9 +74,10 @@ _METADATA = [parse_address(text, "metadata") for text in limits.METADATA_ADDRESS
 NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 #: The node's set of the ports in either map.
 NODE_PUBLISHED_PORTS = "published_ports"
+#: The node's set of those ports with their routers.
+NODE_PUBLISHERS = "publishers"
 #: The node's set of the UDP ports in `CONFINED_PORTS` on which programs of the host listen.
 NODE_HOST_PORTS = "host_ports"
-_SERVER_PORTS = (NODE_PUBLISHED_PORTS, NODE_HOST_PORTS)
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
 #: The node's sets that filter VXLAN.
@@ -106,6 +108,7 @@ def _node_sets(family: Family) -> tuple[ElementSet, ...]:
         ElementSet(NODE_PUBLISHED, (TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_AT, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE), (address,)),
         ElementSet(NODE_PUBLISHED_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
+        ElementSet(NODE_PUBLISHERS, (address, TYPE_INET_PROTO, TYPE_INET_SERVICE)),
         ElementSet(NODE_HOST_PORTS, (TYPE_INET_PROTO, TYPE_INET_SERVICE)),
         ElementSet(NODE_ROUTE_USERS, (TYPE_UID,)),
         ElementSet(NODE_PEERS, (address,)),
@@ -208,19 +211,32 @@ def _from_port_in(set_name: str) -> bytes:
     return x.layer4_protocol(R0) + x.source_port(R1) + x.member(set_name, R0)
 
 
-def _masquerade_confined_tasks(family: Family) -> list[NftRule]:
-    """Returns the rules that keep confined tasks from the ports of published services and of the host's servers."""
+def _from_confined(family: Family) -> bytes:
+    return x.original_source(family, R0) + _is_uplink_host(family, CONFINED_HOST)
+
+
+def _from_ports_of_others(family: Family) -> tuple[bytes, bytes]:
+    """Returns the matches for a task that sends from the port of a published service, or of a server of the host."""
+    after = R[family.words :]
+    sender = x.original_source(family, R0) + x.layer4_protocol(after[0]) + x.source_port(after[1])
+    return (
+        _from_port_in(NODE_PUBLISHED_PORTS) + sender + x.not_member(NODE_PUBLISHERS, R0),
+        _from_port_in(NODE_HOST_PORTS) + _from_confined(family),
+    )
+
+
+def _masquerade_source_ports(family: Family) -> list[NftRule]:
+    """Returns the rules that give a task another source port if it may not use its own."""
     rules = []
     for protocol in PROTOCOL_NUMBERS.values():
         match = (
             *(x.input_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode())),
-            *(x.source_address(family, R0), _is_uplink_host(family, CONFINED_HOST)),
             *(x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))),
         )
         rules += [
-            _rule(*match, _from_port_in(name), x.masquerade_to(_SPARE_PORTS, random=True)) for name in _SERVER_PORTS
+            _rule(*match, port, x.masquerade_to(_SPARE_PORTS, random=True)) for port in _from_ports_of_others(family)
         ]
-        rules.append(_rule(*match, x.masquerade_to(CONFINED_PORTS)))
+        rules.append(_rule(*match, _from_confined(family), x.masquerade_to(CONFINED_PORTS)))
     return rules
 
 
@@ -299,10 +315,9 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     # The packets of another node or of a client to such a port would count as replies, and go to the task.
     # Masquerading may pick the port by itself, so these rules come after it. The kernel stores no flow whose first
     # packet is dropped.
-    from_confined = (x.is_new_connection(R0), x.original_source(family, R0), _is_uplink_host(family, CONFINED_HOST))
     keep_ports = (
         _rule(*from_routers, _from_port_in(NODE_DATA_PATH_PORTS), x.drop()),
-        *(_rule(*from_confined, _from_port_in(name), x.drop()) for name in _SERVER_PORTS),
+        *(_rule(*from_routers, x.is_new_connection(R0), port, x.drop()) for port in _from_ports_of_others(family)),
     )
     return Ruleset(
         chains=(
@@ -316,7 +331,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (
-                    *_masquerade_confined_tasks(family),
+                    *_masquerade_source_ports(family),
                     # Connections from the node to 127.0.0.1:PORT. A router cannot reply to a loopback address.
                     _rule(*to_routers, x.source_address(family, R0), x.in_subnet(R0, *loopback_pool), x.masquerade()),
                     # Connections from a task to a published port. Its router would see its own address as the source.
@@ -370,6 +385,7 @@ def router_ruleset(
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
     came_by_uplink = (x.original_destination(family, R0), x.in_subnet(R0, uplink_address, family.bits - 1))
     hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
+    pose_as_gateway = (x.immediate(R2, gateway), x.source_nat(family, R2))
     hide_confined_source = (x.immediate(R2, _sibling(uplink_address, CONFINED_HOST)), x.source_nat(family, R2))
     # Mesh connections use the node's alias as their source, so that the remote router knows where to reply.
     mesh_replies: tuple[NftRule, ...] = ()
@@ -419,6 +435,11 @@ def router_ruleset(
     is_udp = (x.layer4_protocol(R0), x.equals(R0, bytes((x.PROTOCOL_UDP,))))
     to_overlay_port = (x.destination_port(R0), x.equals(R0, vxlan_port.to_bytes(2, "big")))
     egress.append(_rule(*is_udp, *to_uplink, *to_overlay_port, x.drop()))
+    # As on the node, which does not learn of a task's connection if its packets expire on the way.
+    egress.append(_rule(*from_uplink, x.is_reply(R0), x.is_tcp_syn(R0), x.drop()))
+    confined = [_rule(*to_uplink, x.comes_from_group(R0, CONFINED_GROUP), *hide_confined_source)]
+    if isolated:  # its ports have different owners
+        confined.append(_rule(*to_uplink, *is_udp, *hide_confined_source))
     return Ruleset(
         chains=(
             (
@@ -479,12 +500,16 @@ def router_ruleset(
                         x.source_address(family, R0),
                         x.destination_address(family, after[0]),
                         x.member(ROUTER_HAIRPIN, R0),
-                        x.immediate(R2, gateway),
-                        x.source_nat(family, R2),
+                        *pose_as_gateway,
                     ),
                     *mesh_sources,
+                    # Such a client would pass for a task, and get what the server sends to that task as replies.
+                    *(
+                        _rule(*came_by_uplink, x.source_address(family, R0), match, *pose_as_gateway)
+                        for match in in_subnets
+                    ),
                     # Networks may have overlapping subnets, so task addresses must not leave the router.
-                    _rule(*to_uplink, x.comes_from_group(R0, CONFINED_GROUP), *hide_confined_source),
+                    *confined,
                     *(_rule(*to_uplink, x.source_address(family, R0), match, *hide_source) for match in in_subnets),
                 ),
             ),

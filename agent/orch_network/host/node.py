@@ -21,6 +21,7 @@ from orch_network.datapath.rules import (
     NODE_PUBLISHED,
     NODE_PUBLISHED_AT,
     NODE_PUBLISHED_PORTS,
+    NODE_PUBLISHERS,
     NODE_ROUTE_USERS,
     UPLINK_HOST_BITS,
     node_ruleset,
@@ -74,8 +75,8 @@ class NodeTable:
         self._family = nftables.family
         self._forwarding = forwarding
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
-        #: On how many addresses each protocol and port is published.
-        self._port_uses: Counter[bytes] = Counter()
+        #: How many elements of the maps need each element of the sets of ports.
+        self._port_uses = _count_ports({})
         #: UDP ports that were opened, closed or moved since their flows were last examined.
         self._redirected_ports: set[int] = set()
         #: Whether UDP flows may have missed a change of any port, because of a restart, a repair or a new data path.
@@ -138,12 +139,14 @@ class NodeTable:
                 if key[-8:] == port_words("udp", number := int.from_bytes(key[-4:-2], "big")):
                     self._redirected_ports.add(number)
         lost, gained = _count_ports(before), _count_ports(after)
-        changed = lost.keys() | gained.keys()
-        ports_before = {port: b"" for port in changed if self._port_uses[port]}
-        self._port_uses.subtract(lost)
-        self._port_uses.update(gained)
-        ports_after = {port: b"" for port in changed if self._port_uses[port]}
-        self.commit({**before, NODE_PUBLISHED_PORTS: ports_before}, {**after, NODE_PUBLISHED_PORTS: ports_after})
+        before, after = dict(before), dict(after)
+        for set_name, uses in self._port_uses.items():
+            changed = lost[set_name].keys() | gained[set_name].keys()
+            before[set_name] = {port: b"" for port in changed if uses[port]}
+            uses.subtract(lost[set_name])
+            uses.update(gained[set_name])
+            after[set_name] = {port: b"" for port in changed if uses[port]}
+        self.commit(before, after)
 
     def commit(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
         """Applies a change of the desired elements to the kernel."""
@@ -163,7 +166,8 @@ class NodeTable:
         ruleset = node_ruleset(self._family, only_own_links=self._forwarding.is_restricted(self._family))
         repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
         self._port_uses = _count_ports(self._elements)
-        desired = {**self._elements, NODE_PUBLISHED_PORTS: dict.fromkeys(self._port_uses, b""), **self._sets}
+        ports = {set_name: dict.fromkeys(uses, b"") for set_name, uses in self._port_uses.items()}
+        desired = {**self._elements, **ports, **self._sets}
         repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
         if repairs:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
@@ -233,9 +237,13 @@ class NodeTable:
         )
 
 
-def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> Counter[bytes]:
-    """Counts the keys of the maps by their protocol and port, with which they end."""
-    return Counter(key[-8:] for elements in maps.values() for key in elements)
+def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> dict[str, Counter[bytes]]:
+    """Counts the elements that the maps need in each set of ports. Their keys end with the protocol and port."""
+    ports = [(router, key[-8:]) for elements in maps.values() for key, router in elements.items()]
+    return {
+        NODE_PUBLISHED_PORTS: Counter(port for _, port in ports),
+        NODE_PUBLISHERS: Counter(router + port for router, port in ports),
+    }
 
 
 def _is_uplink(address: bytes) -> bool:
