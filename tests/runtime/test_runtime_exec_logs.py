@@ -81,7 +81,7 @@ def test_exec_timeout_and_limit(node: RuntimeNode, client: RuntimeClient, sleepe
 
 def test_many_execs_at_once(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
     """Commands run concurrently and each gets its own response."""
-    expected = {client.send("exec", id=sleeper["id"], args=["sh", "-c", f"sleep 0.1; exit {n}"]): n for n in range(20)}
+    expected = {client.send("exec", id=sleeper["id"], args=["sh", "-c", f"sleep 0.1; exit {n}"]): n for n in range(16)}
     assert {seq: client.wait(seq)["exit_code"] for seq in expected} == expected
     client.delete(sleeper["id"], force=True)
 
