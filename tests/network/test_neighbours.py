@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import re
 import socket
@@ -297,3 +298,60 @@ def test_a_neighbour_cannot_pose_as_a_task(lab: Lab, node: str, peer: str) -> No
         assert server.recvfrom(1)[1][0] in (DUAL.gateway, DUAL.gateway6)
         server.sendto(b"secret", (peer, 81))
         assert real.recv(10) == b"secret"
+
+
+@pytest.mark.promise
+@pytest.mark.usefixtures("private")
+@pytest.mark.parametrize("node", [Lab.NODE_ADDRESS, "2001:db8::1"])
+def test_a_neighbour_cannot_answer_for_the_node(lab: Lab, node: str) -> None:
+    family, web = family_of(node), lab.task_path("web")
+    start(lab).close()
+    until(partial(arrives, web, (node, 7), lab.node_path))
+    until(partial(arrives, lab.client_path, (node, 7), lab.node_path))
+    with (
+        udp_socket(web, 2, family) as client,
+        udp_socket(lab.node_path, 2, family) as server,
+        udp_socket(lab.client_path, 2, family) as stranger,
+    ):
+        stranger.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+        for end in (server, stranger):
+            end.bind((node, 53))
+        client.sendto(b"?", (node, 53))
+        _, source = server.recvfrom(1)
+        stranger.sendto(b"forged", source)
+        server.sendto(b"real", source)
+        assert client.recv(10) == b"real"
+
+
+@pytest.mark.promise
+@pytest.mark.usefixtures("private")
+@pytest.mark.parametrize(("node", "peer"), [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), ("2001:db8::1", "2001:db8::2")])
+@pytest.mark.parametrize(
+    ("confined", "port", "order"),
+    [(False, 80, "server"), (False, 8080, "server"), (True, 50051, "server"), (True, 50051, "task")],
+    ids=["host", "published", "team", "before-server"],
+)
+def test_a_task_gets_no_client_of_a_tcp_server(
+    lab: Lab, *, node: str, peer: str, confined: bool, port: int, order: str
+) -> None:
+    """It connects to the client from the server's port. Its repeated SYN would complete a simultaneous open."""
+    family = family_of(node)
+    quiet = "chain output { type filter hook output priority 0; tcp flags rst drop; }"
+    tool(lab.client_path, "nft", f"table inet quiet {{ {quiet}; }}")
+    with start(lab) as net, in_network_namespace(lab.client_path, socket.socket, family) as client:
+        path = net.attach(Task("thief", (TaskAddress(DUAL.id, "10.0.1.6", "fd00:1::6"),), confined=confined))
+        net.port_patch(PublishedPort("tcp", 8080, DUAL.id, "id-web", 8080, endpoints=WEB))
+        until(partial(arrives, path, (peer, 7), lab.client_path))
+        with in_network_namespace(path, socket.socket, family) as thief:
+            thief.bind(("", port))
+            thief.settimeout(0)
+            if order == "task":
+                thief.connect_ex((peer, 40_000))
+            lab.serve(lab.task_path("web") if port == 8080 else lab.node_path, "server", port)
+            net.reconcile()
+            thief.connect_ex((peer, 40_000))
+            client.bind(("", 40_000))
+            client.settimeout(3)
+            assert client.connect_ex((node, port)) == (errno.ECONNREFUSED if order == "task" else 0)
+            with pytest.raises(OSError, match="not connected"):
+                thief.getpeername()

@@ -92,6 +92,7 @@ def test_only_nodes_send_into_an_overlay(wire: Wire, net: NetworkClient) -> None
     assert net.reconcile() == []
     net.detach("victim")
     net.network_remove(FRONT.id)
+    assert net.reconcile() == []
     assert "elements" not in tool(wire.lab.node_path, "nft", "list", "ruleset")
 
 

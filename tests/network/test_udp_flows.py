@@ -240,11 +240,14 @@ def test_a_confined_task_cannot_draw_a_published_port(lab: Lab, net: NetworkClie
 
 @pytest.mark.promise
 @pytest.mark.parametrize("ends", [(Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), (NODE6, CLIENT6)], ids=["ipv4", "ipv6"])
-def test_a_confined_task_gives_way_to_a_server_of_the_host(lab: Lab, net: NetworkClient, ends: tuple[str, str]) -> None:
+@pytest.mark.parametrize(("confined", "port"), [(True, 51820), (False, 123)])
+def test_a_task_gives_way_to_a_server_of_the_host(
+    lab: Lab, net: NetworkClient, ends: tuple[str, str], port: int, *, confined: bool
+) -> None:
     """The server's port is one from which such tasks may send, and the task has used it first."""
     node, client_address = ends
-    family, port = family_of(node), 51820
-    path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),), confined=True))
+    family = family_of(node)
+    path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),), confined=confined))
     until(lambda: arrives(path, (client_address, 7), lab.client_path))
     until(net.flows_settle)
     with (

@@ -12,6 +12,7 @@ from orch_network.datapath.balancing import Changes, LoadBalancer
 from orch_network.datapath.rules import (
     CONFINED_HOST,
     NODE_HOST,
+    OUTBOUND_HOST,
     ROUTE_HOST,
     ROUTER_BACKENDS,
     ROUTER_HOST,
@@ -46,8 +47,8 @@ class Uplink:
         return self._address(family, ROUTE_HOST)
 
     def router_addresses(self, family: Family) -> list[bytes]:
-        """Returns all addresses of the router's end. The third is the source of what confined tasks send."""
-        return [self._address(family, host) for host in (ROUTER_HOST, ROUTE_HOST, CONFINED_HOST)]
+        """Returns all addresses of the router's end. The last two are only sources of what tasks send."""
+        return [self._address(family, host) for host in (ROUTER_HOST, ROUTE_HOST, CONFINED_HOST, OUTBOUND_HOST)]
 
     @property
     def node_mac(self) -> bytes:

@@ -4,8 +4,8 @@ The node and each router have one table per address family in use, with the same
 
     node    published, published_at              -> the router of the port's network
             published_ports                      the ports of both maps, from which tasks may not send
-            publishers (router . protocol . port)  the exceptions: each port's own network, without confined tasks
-            host_ports                           the host's UDP servers, from whose ports no confined task may send
+            publishers (router . protocol . port)  the exceptions: UDP from each port's own network, if not confined
+            host_ports                           the host's servers, from whose ports tasks may not send either
             route_users                          who may connect to the routers' addresses for routes
             bridges    (link . link)             bridges in use, each paired with itself
             peers                                the other nodes, which may send VXLAN
@@ -76,7 +76,7 @@ NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 NODE_PUBLISHED_PORTS = "published_ports"
 #: The node's set of those ports with their routers.
 NODE_PUBLISHERS = "publishers"
-#: The node's set of the UDP ports in `CONFINED_PORTS` on which programs of the host listen.
+#: The node's set of the ports on which programs of the host listen.
 NODE_HOST_PORTS = "host_ports"
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
@@ -94,6 +94,8 @@ UPLINK_HOST_BITS = 3
 NODE_HOST, ROUTER_HOST, ROUTE_HOST = 1, 2, 3
 #: The router's third address. It tells the node that a packet is from a confined task, whose link is in this group.
 CONFINED_HOST, CONFINED_GROUP = 4, 1
+#: The router's fourth address, from which other tasks connect. No port leads to it, so no client matches their flows.
+OUTBOUND_HOST = 5
 #: The source ports of confined tasks begin with Linux's ephemeral ports. The spare ones lie above those.
 CONFINED_PORTS, _SPARE_PORTS = range(32768, 65536), range(61000, 65536)
 
@@ -153,6 +155,10 @@ def _filter(name: str, hook: int) -> Chain:
 def _sibling(uplink_address: bytes, host: int) -> bytes:
     """Returns another address of a router's uplink."""
     return uplink_address[:-1] + bytes((uplink_address[-1] - ROUTER_HOST + host,))
+
+
+def _send_from(uplink_address: bytes, host: int) -> bytes:
+    return x.immediate(R2, _sibling(uplink_address, host)) + x.source_nat(family_of(uplink_address), R2)
 
 
 def _only_own_links() -> tuple[NftRule, ...]:
@@ -219,10 +225,8 @@ def _from_ports_of_others(family: Family) -> tuple[bytes, bytes]:
     """Returns the matches for a task that sends from the port of a published service, or of a server of the host."""
     after = R[family.words :]
     sender = x.original_source(family, R0) + x.layer4_protocol(after[0]) + x.source_port(after[1])
-    return (
-        _from_port_in(NODE_PUBLISHED_PORTS) + sender + x.not_member(NODE_PUBLISHERS, R0),
-        _from_port_in(NODE_HOST_PORTS) + _from_confined(family),
-    )
+    is_other = sender + x.not_member(NODE_PUBLISHERS, R0)
+    return _from_port_in(NODE_PUBLISHED_PORTS) + is_other, _from_port_in(NODE_HOST_PORTS) + is_other
 
 
 def _masquerade_source_ports(family: Family) -> list[NftRule]:
@@ -303,11 +307,13 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
         _rule(*to_routers, x.is_original(R0), x.is_untranslated(R0), x.drop()),
         _rule(*to_routers, x.has_no_connection(R0), x.drop()),
         # A task that has sent from the number of a port of the node would get a client's connection as the reply.
-        _rule(*to_routers, x.is_reply(R0), x.is_tcp_syn(R0), x.drop()),
+        _rule(*to_routers, x.is_reply(R0), x.is_tcp_syn(R0), x.reject_with_reset()),
         # The translation hides a loopback destination from the kernel's check. The node's own packets do not pass here.
         _rule(*to_routers, x.original_destination(family, R0), x.in_subnet(R0, *loopback_pool), x.drop()),
         # A stranger with such a source would pass for the node or one of its tasks.
         _rule(*to_routers, *not_from_routers, *from_uplink_pool, x.drop()),
+        # For IPv4, the kernel refuses the node's other addresses as a source.
+        *([_rule(*to_routers, x.local_source(R0), x.drop())] if family is IPV6 else []),
         _rule(x.jump(limits.USER_CHAIN)),
     )
     if only_own_links:
@@ -318,6 +324,8 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
     keep_ports = (
         _rule(*from_routers, _from_port_in(NODE_DATA_PATH_PORTS), x.drop()),
         *(_rule(*from_routers, x.is_new_connection(R0), port, x.drop()) for port in _from_ports_of_others(family)),
+        # A flow may be older than the server. A waiting client would take its repeated SYN for a simultaneous open.
+        *(_rule(*from_routers, x.is_tcp_syn(R0), port, x.drop()) for port in _from_ports_of_others(family)),
     )
     return Ruleset(
         chains=(
@@ -384,9 +392,7 @@ def router_ruleset(
     from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
     came_by_uplink = (x.original_destination(family, R0), x.in_subnet(R0, uplink_address, family.bits - 1))
-    hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
     pose_as_gateway = (x.immediate(R2, gateway), x.source_nat(family, R2))
-    hide_confined_source = (x.immediate(R2, _sibling(uplink_address, CONFINED_HOST)), x.source_nat(family, R2))
     # Mesh connections use the node's alias as their source, so that the remote router knows where to reply.
     mesh_replies: tuple[NftRule, ...] = ()
     mesh_sources: tuple[NftRule, ...] = ()
@@ -407,7 +413,8 @@ def router_ruleset(
                 x.equals(R0, limits.OVERLAY_LINK.encode() + b"\0"),
                 *came_by_uplink,
                 x.immediate(R2, underlay),
-                x.source_nat(family, R2),
+                # With a port of its choice, a client would get what the task sends to that port of this node.
+                x.source_nat_to(family, R2, CONFINED_PORTS),
             ),
         )
     # For IPv4, the kernel's rp_filter prevents spoofing.
@@ -435,11 +442,14 @@ def router_ruleset(
     is_udp = (x.layer4_protocol(R0), x.equals(R0, bytes((x.PROTOCOL_UDP,))))
     to_overlay_port = (x.destination_port(R0), x.equals(R0, vxlan_port.to_bytes(2, "big")))
     egress.append(_rule(*is_udp, *to_uplink, *to_overlay_port, x.drop()))
-    # As on the node, which does not learn of a task's connection if its packets expire on the way.
-    egress.append(_rule(*from_uplink, x.is_reply(R0), x.is_tcp_syn(R0), x.drop()))
-    confined = [_rule(*to_uplink, x.comes_from_group(R0, CONFINED_GROUP), *hide_confined_source)]
-    if isolated:  # its ports have different owners
-        confined.append(_rule(*to_uplink, *is_udp, *hide_confined_source))
+    # A UDP server may send first from its published port, unless the network's ports have different owners.
+    outbound = [_rule(*to_uplink, x.comes_from_group(R0, CONFINED_GROUP), _send_from(uplink_address, CONFINED_HOST))]
+    for in_subnet in in_subnets:
+        leaves = (*to_uplink, x.source_address(family, R0), in_subnet)
+        outbound += [
+            _rule(*leaves, *is_udp, _send_from(uplink_address, CONFINED_HOST if isolated else ROUTER_HOST)),
+            _rule(*leaves, _send_from(uplink_address, OUTBOUND_HOST)),
+        ]
     return Ruleset(
         chains=(
             (
@@ -509,8 +519,7 @@ def router_ruleset(
                         for match in in_subnets
                     ),
                     # Networks may have overlapping subnets, so task addresses must not leave the router.
-                    *confined,
-                    *(_rule(*to_uplink, x.source_address(family, R0), match, *hide_source) for match in in_subnets),
+                    *outbound,
                 ),
             ),
         ),

@@ -14,8 +14,6 @@ from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import (
-    CONFINED_HOST,
-    CONFINED_PORTS,
     NODE_DATA_PATH_PORTS,
     NODE_HOST_PORTS,
     NODE_PUBLISHED,
@@ -23,7 +21,6 @@ from orch_network.datapath.rules import (
     NODE_PUBLISHED_PORTS,
     NODE_PUBLISHERS,
     NODE_ROUTE_USERS,
-    UPLINK_HOST_BITS,
     node_ruleset,
     port_words,
 )
@@ -31,7 +28,7 @@ from orch_network.datapath.tables import change_elements, repair_elements, repai
 from orch_network.errors import NetworkLimitExceeded
 from orch_network.host.forwarding import SYSCTLS, HostForwarding, legacy_tables, turn_on
 from orch_network.host.overlay_filter import Elements, OverlayFilter
-from orch_network.host.port_reservations import PortReservations, udp_server_ports
+from orch_network.host.port_reservations import PortReservations, server_ports
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
@@ -178,12 +175,15 @@ class NodeTable:
         return repairs
 
     def guard_host_ports(self) -> None:
-        """Keeps confined tasks from the ports of the host's UDP servers, whose datagrams they would get as replies."""
-        ports = {port for port in udp_server_ports() if port in CONFINED_PORTS}
-        repair_elements(self._nftables, {NODE_HOST_PORTS: {port_words("udp", port): b"" for port in ports}})
+        """Keeps tasks from the ports of the host's servers, whose clients' packets they would get as replies."""
+        ports = server_ports("udp")
+        keys = [port_words("udp", port) for port in ports] + [port_words("tcp", port) for port in server_ports("tcp")]
+        repair_elements(self._nftables, {NODE_HOST_PORTS: dict.fromkeys(keys, b"")})
 
         def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
-            return reply.port in ports and _is_confined(original.source) and reply.destination != original.source
+            if self._port_uses[NODE_PUBLISHERS][original.source + port_words("udp", reply.port)]:
+                return False
+            return reply.port in ports and _is_uplink(original.source) and reply.destination != original.source
 
         if added := ports - self._host_ports:
             conntrack.flush_udp(self._nftables.netlink, self._family, added, is_stale)
@@ -248,10 +248,6 @@ def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> dict[str, Counter
 
 def _is_uplink(address: bytes) -> bool:
     return any(address in pool for pool in _UPLINK_POOLS)
-
-
-def _is_confined(address: bytes) -> bool:
-    return _is_uplink(address) and address[-1] % (1 << UPLINK_HOST_BITS) == CONFINED_HOST
 
 
 def _lost_rules_warning(family: Family) -> tuple[str, str]:
@@ -506,7 +502,7 @@ class HostNetwork:
             return [repair for table in self._tables.values() for repair in table.repair()]
 
     def guard_host_ports(self) -> list[tuple[str, str]]:
-        """Follows the host's UDP servers. They come and go, so a change does not count as a repair."""
+        """Follows the host's servers. They come and go, so a change does not count as a repair."""
         for table in self._tables.values():
             table.guard_host_ports()
         return []

@@ -16,6 +16,7 @@ import os
 import socket
 import sys
 from collections.abc import Collection, Iterable
+from itertools import islice, takewhile
 
 from orch_network.addresses import IPV4, IPV6, Family, format_address, parse_address
 
@@ -157,29 +158,30 @@ def _open_files(pid: str) -> Iterable[str]:
             yield os.readlink(f"/proc/{pid}/fd/{fd}")
 
 
-def udp_server_ports() -> set[int]:
-    """Returns the ports of the UDP sockets that take datagrams from anyone."""
-    return {port for _, port, state, _ in _sockets("udp") if state == _UNCONNECTED}
+def server_ports(protocol: str) -> set[int]:
+    """Returns the ports of the TCP or UDP sockets that take packets from anyone."""
+    return {port for _, port, state, _ in _sockets(protocol) if state in (_LISTENING, _UNCONNECTED)}
 
 
 def _sockets_at(key: PortKey) -> Iterable[str]:
     """Yields the sockets bound to a port, in the format of the links in /proc/PID/fd."""
     host_ip, protocol, number = key
-    for address, port, state, inode in _sockets(protocol):
-        is_bound = port == number and (protocol == "udp" or state == _LISTENING)
-        if is_bound and (not host_ip or _overlaps(_read_address(address), parse_address(host_ip, "host_ip"))):
+    for address, port, _, inode in _sockets(protocol):
+        if port == number and (not host_ip or _overlaps(_read_address(address), parse_address(host_ip, "host_ip"))):
             yield f"socket:[{inode}]"
 
 
 def _sockets(protocol: str) -> Iterable[tuple[str, int, str, str]]:
-    """Yields the local address, port, state and inode of each socket in /proc/net."""
+    """Yields the local address, port, state and inode of each UDP socket or TCP listener in /proc/net."""
     for table in (protocol, f"{protocol}6"):
         try:
             with open(f"/proc/net/{table}", encoding="ascii") as file:
-                lines = file.readlines()[1:]
+                rows = map(str.split, islice(file, 1, None))
+                # Listeners come first, and a busy host has very many connections.
+                sockets = list(takewhile(lambda words: protocol == "udp" or words[3] == _LISTENING, rows))
         except OSError:
             continue  # a host without IPv6
-        for words in map(str.split, lines):
+        for words in sockets:
             address, _, port = words[1].partition(":")
             yield address, int(port, 16), words[3], words[9]
 

@@ -198,6 +198,12 @@ def local_destination(register: int) -> bytes:
     return load + equals(register, struct.pack("=I", _RTN_LOCAL))
 
 
+def local_source(register: int) -> bytes:
+    """Matches packets from a local address: ``fib saddr type local``."""
+    load = _expression("fib", _u32(3, 1), _u32(2, 3), _u32(1, register))
+    return load + equals(register, struct.pack("=I", _RTN_LOCAL))
+
+
 def fails_reverse_path(register: int) -> bytes:
     """Matches packets whose source is not routed through the incoming link: ``fib saddr . iif oif 0``."""
     load = _expression("fib", _u32(3, 1 | 8), _u32(2, 1), _u32(1, register))
@@ -296,11 +302,21 @@ def source_nat(family: Family, address_register: int) -> bytes:
     return _nat(family, 0, address_register, None)
 
 
-def _nat(family: Family, kind: int, address_register: int, port_register: int | None) -> bytes:
+def source_nat_to(family: Family, address_register: int, ports: range) -> bytes:
+    """Applies ``snat`` with a random port of a range. This overwrites the first two registers."""
+    flags = _u32(7, _NAT_HAS_PORTS | _NAT_RANDOM_PORT)
+    return _port_range(ports) + _nat(family, 0, address_register, REG[0], _u32(6, REG[1]), flags)
+
+
+def _port_range(ports: range) -> bytes:
+    return immediate(REG[0], ports[0].to_bytes(2, "big")) + immediate(REG[1], ports[-1].to_bytes(2, "big"))
+
+
+def _nat(family: Family, kind: int, address_register: int, port_register: int | None, *more: bytes) -> bytes:
     parts = [_u32(1, kind), _u32(2, family.number), _u32(3, address_register)]
     if port_register is not None:
         parts.append(_u32(5, port_register))
-    return _expression("nat", *parts)
+    return _expression("nat", *parts, *more)
 
 
 def masquerade() -> bytes:
@@ -311,9 +327,7 @@ def masquerade() -> bytes:
 def masquerade_to(ports: range, *, random: bool = False) -> bytes:
     """Applies ``masquerade to :FIRST-LAST``. Without ``random``, a source port that is in the range stays."""
     flags = _NAT_HAS_PORTS | _NAT_RANDOM_PORT if random else _NAT_HAS_PORTS
-    first = immediate(REG[0], ports[0].to_bytes(2, "big"))
-    last = immediate(REG[1], ports[-1].to_bytes(2, "big"))
-    return first + last + _expression("masq", _u32(1, flags), _u32(2, REG[0]), _u32(3, REG[1]))
+    return _port_range(ports) + _expression("masq", _u32(1, flags), _u32(2, REG[0]), _u32(3, REG[1]))
 
 
 def drop() -> bytes:
@@ -336,6 +350,11 @@ def _verdict(code: int, chain: str = "") -> bytes:
     if chain:
         parts.append(text(2, chain))
     return _expression("immediate", _u32(1, REG_VERDICT), nested(2, nested(_DATA_VERDICT, *parts)))
+
+
+def reject_with_reset() -> bytes:
+    """Rejects the packet with a TCP reset."""
+    return _expression("reject", _u32(1, 1))
 
 
 def reject_closed_port(family: Family) -> bytes:
