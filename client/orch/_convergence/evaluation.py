@@ -31,7 +31,7 @@ from orch_model.services.releases import has_candidate
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
-from orch_model.services.verdict import MAY_COMPLETE
+from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -257,6 +257,9 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         reason, failing = _permanent_failure(exhausted)
     if counted is None:
         verdict = ServiceConvergence.WORKING
+    elif service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
+        is_broken = exhausted or any(_is_broken(task, ended) for task in live)
+        verdict = ServiceConvergence.FAILED if is_broken else ServiceConvergence.ROLLED_BACK
     elif awaits_promotion(service) and _is_canary_settled(service, live, running + len(done), desired):
         verdict = ServiceConvergence.CONVERGED  # until `apply_dependencies`, so that the canaries are monitored
     else:
@@ -273,6 +276,13 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         endpoint=service.endpoint,
         is_idle=bool(service.idle_since_unix_ms),
     )
+
+
+def _is_broken(task: Task, ended: list[Task]) -> bool:
+    """Returns whether a live task has no node, or has yet to start after a crash."""
+    if task.status.state == TASK_STATE_RUNNING or not task.restart_count:
+        return is_unplaced(task)
+    return is_unplaced(task) or not is_periodic(task, [each for each in ended if slot_of(each) == slot_of(task)])
 
 
 def _is_canary_settled(service: Service, live: list[Task], canaries: int, desired: int) -> bool:
@@ -337,13 +347,7 @@ def _verdict(
 ) -> ServiceConvergence:
     state = service.update_status.state
     if state in _BY_UPDATE:
-        down = [task for task in live if task.status.state != TASK_STATE_RUNNING]
-        is_broken = exhausted or any(task.restart_count or is_unplaced(task) for task in down)
-        return (
-            ServiceConvergence.FAILED
-            if is_broken and _BY_UPDATE[state] is ServiceConvergence.ROLLED_BACK
-            else _BY_UPDATE[state]
-        )
+        return _BY_UPDATE[state]
     if service.waits_for:
         return ServiceConvergence.WAITING
     missing = [task for task in live if task.status.state < TASK_STATE_RUNNING]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from orch._convergence.evaluation import NONE_DOWN, ServiceConvergence, ServiceProgress, evaluate_services, short_name
 from orch._convergence.pods import apply_pods
-from orch_model.services.modes import is_job, is_scheduled
+from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.releases import ROLLBACK_STATES, request_failure
 from orch_model.services.restart import was_lost
 from orch_model.services.slots import is_current
@@ -39,6 +39,28 @@ _COUNTED: Final = (
 )
 
 
+@dataclass(slots=True)
+class _LeaderClock:
+    """Estimates the leader's clock from the times at which tasks change."""
+
+    #: When the wait began, on this machine's clock.
+    started_ms: int
+    #: The last change before that, on the leader's clock.
+    known_ms: int
+    #: How far the leader's clock is ahead of this machine's.
+    offset_ms: int = 0
+    _is_measured: bool = False
+
+    def observe(self, now_ms: int, latest_ms: int) -> None:
+        """Takes note of the latest change. Only one that happens during the wait can show that the leader is behind."""
+        offset_ms = latest_ms - now_ms
+        if latest_ms > self.known_ms and not self._is_measured:
+            self._is_measured = True
+            if offset_ms < -defaults.CLOCK_TOLERANCE_MS:
+                self.offset_ms = offset_ms
+        self.offset_ms = max(self.offset_ms, offset_ms)
+
+
 class VerdictReader:
     """Follows the verdicts on services during one wait, and remembers their crashes for the report.
 
@@ -50,8 +72,7 @@ class VerdictReader:
         self._since_unix_ms = since_unix_ms
         #: The tasks that have crashed during this wait, by service ID and task ID, oldest first.
         self._crashed: dict[str, dict[str, Task]] = {}
-        #: How far the cluster's clock is known to be ahead of this machine's.
-        self._lag_ms = 0
+        self._clock: _LeaderClock | None = None
 
     def evaluate(
         self,
@@ -70,12 +91,16 @@ class VerdictReader:
             now_ms: the Unix time on this machine.
         """
         found = evaluate_services(services, tasks, down)
-        latest_ms = max((task.running_since_unix_ms for own in tasks.values() for task in own), default=0)
-        self._lag_ms = max(self._lag_ms, latest_ms - now_ms)
+        latest_ms = max((_changed_ms(task) for own in tasks.values() for task in own), default=0)
+        clock = self._clock = self._clock or _LeaderClock(now_ms, latest_ms)
+        clock.observe(now_ms, latest_ms)
+        # The start of the change may have been read from a clock that is ahead.
+        if clock.offset_ms < 0:
+            self._since_unix_ms = min(self._since_unix_ms, clock.started_ms + clock.offset_ms)
         for service in services:
             if service.pending_delete or service.fault or is_scheduled(service):
                 continue
-            evidence = Evidence(service, tasks.get(service.id, ()), down.__contains__, now_ms + self._lag_ms)
+            evidence = Evidence(service, tasks.get(service.id, ()), down.__contains__, now_ms + clock.offset_ms)
             progress = self._with_crashes(found[service.spec.annotations.name], evidence)
             if progress.verdict in _COUNTED and service.update_status.state not in ROLLBACK_STATES:
                 progress = _with_verdict(progress, self._verdict(evidence), evidence)
@@ -85,14 +110,16 @@ class VerdictReader:
 
     def _verdict(self, evidence: Evidence) -> Verdict:
         service = evidence.service
-        if service.outcome not in _WORKED:
+        if service.outcome not in _WORKED and not is_standalone(service):  # a container has no trial
             return Verdict(service.outcome, service.trial.cause, service.trial.task_id)
         # The trial is over, but a drain or a later wait asks whether the service works now. The same rules answer that.
         service = copy.deepcopy(service)
         if service.trial.since_unix_ms < self._since_unix_ms:
             start_trial(service, self._since_unix_ms)
         service.ClearField("outcome")
-        return judge(replace(evidence, service=service))
+        verdict = judge(replace(evidence, service=service))
+        # Only a trial has a progress deadline. A drain may take longer than that to stop the old task.
+        return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS) if verdict.cause == objects.CAUSE_OVERDUE else verdict
 
     def _with_crashes(self, progress: ServiceProgress, evidence: Evidence) -> ServiceProgress:
         """Records new crashes, which the task history may forget before the wait ends."""
@@ -115,6 +142,10 @@ class VerdictReader:
             if task.status.state == task.desired_state == types.TASK_STATE_RUNNING
             and task.status.health.state != types.HEALTH_STATE_HEALTHY
         )
+
+
+def _changed_ms(task: Task) -> int:
+    return max(task.meta.updated_at_unix_ms, task.running_since_unix_ms)
 
 
 def _with_verdict(progress: ServiceProgress, verdict: Verdict, evidence: Evidence) -> ServiceProgress:

@@ -65,8 +65,11 @@ def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, 
 
 
 def history_needed(policy: RestartPolicy) -> int:
-    """Returns how many finished tasks a slot must keep, so that its attempts can be counted."""
-    return min(policy.max_attempts + 1, _HISTORY_MAX) if policy.max_attempts else 0
+    """Returns how many finished tasks a slot must keep, so that its attempts can be counted and judged."""
+    if policy.max_attempts:
+        return min(policy.max_attempts + 1, _HISTORY_MAX)
+    # Only its last run tells a periodic task from one that has crashed.
+    return 1 if policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS else 0
 
 
 def has_outlasted_history(task: Task, policy: RestartPolicy) -> bool:

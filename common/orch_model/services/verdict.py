@@ -229,7 +229,7 @@ def _examine(task: Task, slot_tasks: Sequence[Task], evidence: Evidence) -> _Unp
     service, now_ms = evidence.service, evidence.now_ms
     if evidence.is_down(task.node_id):
         return _Unproven(objects.CAUSE_NODE_DOWN, task.id)
-    if has_lasted(task, service, now_ms) or _is_periodic(task, slot_tasks):
+    if has_lasted(task, service, now_ms) or is_periodic(task, slot_tasks):
         return None
     lasts_at_ms = task.running_since_unix_ms + monitor_period_ms(service) if _is_up(task) else 0
     cause, task_id = objects.CAUSE_NONE, ""
@@ -249,7 +249,7 @@ def _examine(task: Task, slot_tasks: Sequence[Task], evidence: Evidence) -> _Unp
     return _Unproven(cause, task_id, due_at_ms=due_at_ms)
 
 
-def _is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
+def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
     """Returns whether a task repeats a successful one after a long delay, the usual way to emulate cron in Swarm."""
     ended = last_exit(slot_tasks) if task.restart_count else None
     return ended is not None and ended.status.state == types.TASK_STATE_COMPLETE and has_finished_its_work(ended)

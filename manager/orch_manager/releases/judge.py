@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from orch_manager.releases.stack_outcomes import is_on_trial
+from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import desired_tasks, is_standalone
+from orch_model.services.modes import desired_tasks, is_job, is_standalone
 from orch_model.services.releases import fails_requests
+from orch_model.services.slots import is_unplaced
 from orch_model.services.verdict import Evidence, judge, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -45,7 +48,7 @@ def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[T
 
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
-    """Starts a new trial for a decided service that does not work now. A deploy answers for all its services."""
+    """Starts a new trial for a decided service that does not work now. A deploy also checks unchanged services."""
     if service.outcome not in (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_FAILED):
         return
     if fails_requests(service):  # only a new update compares the versions again
@@ -61,11 +64,12 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
 def _evidence(
     reader: StoreReader, service: Service, tasks: Sequence[Task], now_ms: int, proven_slots: int = 0
 ) -> Evidence:
-    def is_down(node_id: str) -> bool:
-        node = reader.get(Node, node_id)
-        return node is not None and node.status.state == objects.NODE_STATE_DOWN
+    return Evidence(service, tasks, partial(_is_down, reader), now_ms, proven_slots)
 
-    return Evidence(service, tasks, is_down, now_ms, proven_slots)
+
+def _is_down(reader: StoreReader, node_id: str) -> bool:
+    node = reader.get(Node, node_id)
+    return node is not None and node.status.state == objects.NODE_STATE_DOWN
 
 
 def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
@@ -76,10 +80,17 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
         if other.outcome != objects.RELEASE_OUTCOME_IN_PROGRESS or other.pending_delete or is_standalone(other):
             continue
         # The members of a pod wait for each other.
-        if all(member.id != crashing.id and _only_needs_time(member) for member in pod_services(reader, other)):
+        if all(member.id != crashing.id and _only_needs_time(reader, member) for member in pod_services(reader, other)):
             return True
     return False
 
 
-def _only_needs_time(service: Service) -> bool:
-    return not (service.trial.cause or service.waits_for or service.outcome == objects.RELEASE_OUTCOME_PAUSED)
+def _only_needs_time(reader: StoreReader, service: Service) -> bool:
+    if service.trial.cause or service.fault or service.waits_for or service.outcome == objects.RELEASE_OUTCOME_PAUSED:
+        return False
+    # A verdict does not say that a job, or an old task of an update, lacks a working node.
+    awaited = [task for task in reader.find(Task, service_id=service.id) if task_states.should_run(task)]
+    stuck = {task.id for task in awaited if is_unplaced(task) or _is_down(reader, task.node_id)}
+    if not is_job(service):
+        awaited = [task for task in awaited if not task_states.is_serving(task)]
+    return not stuck or any(task.id not in stuck for task in awaited)

@@ -95,6 +95,7 @@ def test_old_tasks_are_not_monitored() -> None:
     """A deploy that changes nothing returns at once."""
     stack = Stack("web")
     stack.start("web").running_since_unix_ms = EPOCH_MS
+    stack.reader = VerdictReader()
     assert stack.status(60) == 0
 
 

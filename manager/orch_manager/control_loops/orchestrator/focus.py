@@ -55,7 +55,7 @@ class Focus:
         self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
-        #: Those of a job that are at rest after a failure, which its outcome depends on.
+        #: A job's slots that are at rest after a failure. Its outcome depends on them.
         self._troubled: set[Slot] = set()
 
     @property

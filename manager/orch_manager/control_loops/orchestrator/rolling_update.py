@@ -37,6 +37,7 @@ from orch_model.services.releases import (
 )
 from orch_model.services.slots import is_unplaced
 from orch_model.services.task_counts import is_up_to_date
+from orch_model.services.verdict import is_periodic
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import CanaryStage, FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
@@ -175,8 +176,9 @@ def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Pro
     new = [] if slots.is_stable(slot) else [task for task in slots.all[slot] if is_up_to_date(task, context.service)]
     current = [task for task in live if not slots.is_outdated(task)]
     running = [task for task in current if task.status.state == task.desired_state == task_states.RUNNING]
+    has_run_once = bool(live) and all(task in current and is_periodic(task, new) for task in live)
     is_overdue = False
-    if new and current and not running:
+    if new and current and not (running or has_run_once):
         since_ms = max(_first_attempt_ms(context, new), context.leader_since_ms)
         is_overdue = not _waits_until(since_ms + progress_deadline_ms(config), context, decisions)
     failures = [task for task in new if _failed_in_update(task, config, context.service)]
@@ -188,6 +190,8 @@ def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Pro
             progress.settled.append(slot)
     elif running:
         _measure_running(context, running, config, progress, decisions)
+    elif has_run_once:
+        progress.settled.append(slot)  # its next run may be hours away
     elif current and slots.accepts_new_task(slot):
         progress.in_flight.append(slot)
     elif live and slots.accepts_new_task(slot):
