@@ -266,3 +266,33 @@ def test_a_task_gives_way_to_a_server_of_the_host(
         client.sendto(b"secret", (node, port))
         assert server.recv(10) == b"secret"
     assert net.reconcile() == []
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize(
+    "ends", [("127.0.0.1", Lab.NODE_ADDRESS, Lab.CLIENT_ADDRESS), ("::1", NODE6, CLIENT6)], ids=["ipv4", "ipv6"]
+)
+@pytest.mark.parametrize("other", ["host", "network", "nobody"])
+def test_a_port_gives_no_right_to_its_number_at_another_address(
+    lab: Lab, net: NetworkClient, ends: tuple[str, str, str], other: str
+) -> None:
+    """A task keeps the source port that its network publishes only if no other server has that number."""
+    loopback, node, client_address = ends
+    family = family_of(node)
+    path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),)))
+    until(lambda: arrives(path, (client_address, 7), lab.client_path))
+    with (
+        udp_socket(path, 2, family) as thief,
+        udp_socket(lab.client_path, 2, family) as client,
+        udp_socket(lab.node_path, 2, family) as server,
+    ):
+        if other == "host":
+            server.bind((node, 5060))
+        net.port_patch(replace(port_of("a", 5060), host_ip=loopback))
+        if other == "network":
+            net.port_patch(replace(port_of("c", 5060), host_ip=node))
+        until(net.flows_settle)
+        thief.bind(("", 5060))
+        client.bind(("", 7000))
+        thief.sendto(b"?", (client_address, 7000))
+        assert (client.recvfrom(1)[1][1] == 5060) == (other == "nobody")

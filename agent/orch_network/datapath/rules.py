@@ -76,7 +76,7 @@ NODE_PUBLISHED, NODE_PUBLISHED_AT = "published", "published_at"
 NODE_PUBLISHED_PORTS = "published_ports"
 #: The node's set of those ports with their routers.
 NODE_PUBLISHERS = "publishers"
-#: The node's set of the ports on which programs of the host listen.
+#: The node's set of the ports on which programs of the host listen, or that several networks publish.
 NODE_HOST_PORTS = "host_ports"
 #: The node's set with HAProxy's user.
 NODE_ROUTE_USERS = "route_users"
@@ -226,7 +226,7 @@ def _from_ports_of_others(family: Family) -> tuple[bytes, bytes]:
     after = R[family.words :]
     sender = x.original_source(family, R0) + x.layer4_protocol(after[0]) + x.source_port(after[1])
     is_other = sender + x.not_member(NODE_PUBLISHERS, R0)
-    return _from_port_in(NODE_PUBLISHED_PORTS) + is_other, _from_port_in(NODE_HOST_PORTS) + is_other
+    return _from_port_in(NODE_PUBLISHED_PORTS) + is_other, _from_port_in(NODE_HOST_PORTS)
 
 
 def _masquerade_source_ports(family: Family) -> list[NftRule]:

@@ -176,18 +176,22 @@ class NodeTable:
 
     def guard_host_ports(self) -> None:
         """Keeps tasks from the ports of the host's servers, whose clients' packets they would get as replies."""
-        ports = server_ports("udp")
+        ports = {port for port, bound in server_ports("udp").items() if not self._has_sole_publisher(port, bound)}
         keys = [port_words("udp", port) for port in ports] + [port_words("tcp", port) for port in server_ports("tcp")]
         repair_elements(self._nftables, {NODE_HOST_PORTS: dict.fromkeys(keys, b"")})
 
         def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
-            if self._port_uses[NODE_PUBLISHERS][original.source + port_words("udp", reply.port)]:
-                return False
             return reply.port in ports and _is_uplink(original.source) and reply.destination != original.source
 
         if added := ports - self._host_ports:
             conntrack.flush_udp(self._nftables.netlink, self._family, added, is_stale)
         self._host_ports = ports
+
+    def _has_sole_publisher(self, port: int, bound: Iterable[bytes]) -> bool:
+        """Returns whether one network publishes a UDP port at all addresses of this family where it is bound."""
+        words, at_address = port_words("udp", port), self._elements[NODE_PUBLISHED_AT]
+        routers = {at_address.get(address + words) for address in bound if family_of(address) is self._family}
+        return words in self._elements[NODE_PUBLISHED] or (len(routers) == 1 and None not in routers)
 
     def _check_user_rules(self) -> list[tuple[str, str]]:
         """Notices that a firewall reload has deleted the operator's rules. It may mean to, so they stay deleted."""
@@ -205,6 +209,7 @@ class NodeTable:
         ports = None if self._doubts_all_ports else self._redirected_ports
         if ports is not None and not ports:
             return 0
+        self.guard_host_ports()
         local = local_addresses(self._family)
 
         def router_of(flow: conntrack.Direction) -> bytes | None:

@@ -158,9 +158,13 @@ def _open_files(pid: str) -> Iterable[str]:
             yield os.readlink(f"/proc/{pid}/fd/{fd}")
 
 
-def server_ports(protocol: str) -> set[int]:
-    """Returns the ports of the TCP or UDP sockets that take packets from anyone."""
-    return {port for _, port, state, _ in _sockets(protocol) if state in (_LISTENING, _UNCONNECTED)}
+def server_ports(protocol: str) -> dict[int, set[bytes]]:
+    """Returns the ports of the TCP or UDP sockets that take packets from anyone, each with its addresses."""
+    ports: dict[int, set[bytes]] = {}
+    for address, port, state, _ in _sockets(protocol):
+        if state in (_LISTENING, _UNCONNECTED):
+            ports.setdefault(port, set()).add(_read_address(address))
+    return ports
 
 
 def _sockets_at(key: PortKey) -> Iterable[str]:
