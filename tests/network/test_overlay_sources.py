@@ -147,7 +147,7 @@ def test_a_node_forwards_no_vxlan_to_another(wire: Wire, lab: Lab, net: NetworkC
 @pytest.mark.parametrize("offset", [0, 1], ids=["vxlan", "wireguard"])
 def test_a_task_gets_no_traffic_between_nodes(wire: Wire, lab: Lab, net: NetworkClient, offset: int) -> None:
     """It sends from their port, so that another node's packets look like replies. It begins before they use it."""
-    family, port = family_of(wire.node), 7789 + offset
+    family, port = family_of(wire.node), 47_789 + offset
     net.peers_set([Peer(wire.sender)])
     with udp_socket(attach_attacker(net), 0.1, family) as attacker, udp_socket(lab.client_path, 0.1, family) as peer:
         attacker.bind(("", port))
@@ -165,7 +165,7 @@ def test_a_task_gets_no_traffic_between_nodes(wire: Wire, lab: Lab, net: Network
         until(lambda: arrives(lab.task_path("attacker"), (wire.sender, 7), lab.client_path))
         until(net.flows_settle)
         assert intercepts()
-        net.network_set(replace(FRONT, vni=VNI, underlay=wire.node, vxlan_port=7789))
+        net.network_set(replace(FRONT, vni=VNI, underlay=wire.node, vxlan_port=47_789))
         until(net.flows_settle)
         assert not intercepts()
         if not offset:

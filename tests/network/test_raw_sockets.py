@@ -133,8 +133,8 @@ def complete_checksums_on(namespace: str, link: bytes) -> None:
 def send_with_late_port(namespace: str, source: str, destination: str, port: int, data: bytes) -> None:
     """Sends a datagram whose destination port becomes `port` when the network card writes a checksum over it."""
     rest = struct.pack(">HH", 8 + len(data), 0) + data
-    disguise = checksum(struct.pack(">HH", 4000, port) + rest)
-    datagram = struct.pack(">HH", 4000, disguise) + rest
+    disguise = checksum(struct.pack(">HH", 40_000, port) + rest)
+    datagram = struct.pack(">HH", 40_000, disguise) + rest
     start = struct.pack(">BxH4xBB", 0x45, 20 + len(datagram), 64, socket.IPPROTO_UDP)
     addresses = socket.inet_aton(source) + socket.inet_aton(destination)
     with in_network_namespace(namespace, socket.socket, socket.AF_PACKET, socket.SOCK_RAW) as raw:

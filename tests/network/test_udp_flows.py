@@ -296,3 +296,24 @@ def test_a_port_gives_no_right_to_its_number_at_another_address(
         client.bind(("", 7000))
         thief.sendto(b"?", (client_address, 7000))
         assert (client.recvfrom(1)[1][1] == 5060) == (other == "nobody")
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("peer", [Lab.CLIENT_ADDRESS, CLIENT6], ids=["ipv4", "ipv6"])
+def test_publishing_a_port_takes_no_flow_of_another_network(lab: Lab, net: NetworkClient, peer: str) -> None:
+    """Any team may publish the task's source port. The task leaves from it only once its own network does."""
+    path = net.attach(Task("phone", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),)))
+    until(lambda: arrives(path, (peer, 7), lab.client_path))
+    with udp_socket(path, 2, family_of(peer)) as phone, udp_socket(lab.client_path, 2, family_of(peer)) as server:
+        phone.bind(("", 5060))
+        server.bind(("", 7000))
+        phone.sendto(b"?", (peer, 7000))
+        _, source = server.recvfrom(1)
+        net.port_patch(port_of("c", 5060))
+        until(net.flows_settle)
+        server.sendto(b"secret", source)
+        assert phone.recv(10) == b"secret"
+        net.port_patch(port_of("a", 5060))
+        until(net.flows_settle)
+        phone.sendto(b"?", (peer, 7000))
+        assert server.recvfrom(1)[1][1] == 5060

@@ -221,12 +221,15 @@ def _from_confined(family: Family) -> bytes:
     return x.original_source(family, R0) + _is_uplink_host(family, CONFINED_HOST)
 
 
-def _from_ports_of_others(family: Family) -> tuple[bytes, bytes]:
-    """Returns the matches for a task that sends from the port of a published service, or of a server of the host."""
+def _is_not_publisher(family: Family) -> bytes:
     after = R[family.words :]
     sender = x.original_source(family, R0) + x.layer4_protocol(after[0]) + x.source_port(after[1])
-    is_other = sender + x.not_member(NODE_PUBLISHERS, R0)
-    return _from_port_in(NODE_PUBLISHED_PORTS) + is_other, _from_port_in(NODE_HOST_PORTS)
+    return sender + x.not_member(NODE_PUBLISHERS, R0)
+
+
+def _from_ports_of_others(family: Family) -> tuple[bytes, bytes]:
+    """Returns the matches for a task that sends from the port of a published service, or of a server of the host."""
+    return _from_port_in(NODE_PUBLISHED_PORTS) + _is_not_publisher(family), _from_port_in(NODE_HOST_PORTS)
 
 
 def _masquerade_source_ports(family: Family) -> list[NftRule]:
@@ -241,6 +244,10 @@ def _masquerade_source_ports(family: Family) -> list[NftRule]:
             _rule(*match, port, x.masquerade_to(_SPARE_PORTS, random=True)) for port in _from_ports_of_others(family)
         ]
         rules.append(_rule(*match, _from_confined(family), x.masquerade_to(CONFINED_PORTS)))
+        if protocol == x.PROTOCOL_UDP:
+            # Publishing a port takes over its UDP flows, so they avoid the ports that any team may publish.
+            from_1024_up = x.source_port(R0) + x.masked(R0, b"\xfc\0") + x.differs(R0, bytes(2))
+            rules.append(_rule(*match, from_1024_up, _is_not_publisher(family), x.masquerade_to(CONFINED_PORTS)))
     return rules
 
 

@@ -222,6 +222,10 @@ class NodeTable:
         def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
             if port_words("udp", reply.port) in self._sets[NODE_DATA_PATH_PORTS] and _is_uplink(original.source):
                 return True  # a task sent from this port before the nodes used it
+            own = int.from_bytes(original.source_port, "big")
+            is_publisher = self._port_uses[NODE_PUBLISHERS][original.source + port_words("udp", own)]
+            if is_publisher and own != reply.port and own in self._redirected_ports:
+                return True  # a server sent before its port was published, and got another one
             if router := router_of(original):
                 return reply.source != router
             if router := router_of(reply):  # the port's previous user sent first, so its peer's datagrams are replies

@@ -25,8 +25,11 @@ _TRANSLATED = 1 << 4 | 1 << 5  # IPS_NAT_MASK
 _PACKETS = 1  # CTA_COUNTERS_PACKETS
 _UDP = bytes((17,))
 _FILTER, _FILTER_ORIG_FLAGS, _FILTER_BY_PROTOCOL = 25, 1, 1 << 3
-#: Finds the destination ports of an entry without parsing it. Other bytes can match too.
-_DESTINATION_PORTS = re.compile(re.escape(attribute(_PROTO_DESTINATION, b"..")[:4]) + b"(?=(..))", re.DOTALL)
+#: Finds the ports of an entry without parsing it. Other bytes can match too.
+_PORTS = re.compile(
+    b"(?:%b|%b)(?=(..))" % tuple(re.escape(attribute(kind, b"..")[:4]) for kind in (_PROTO_SOURCE, _PROTO_DESTINATION)),
+    re.DOTALL,
+)
 _GET_STATISTICS, _ENTRIES = (1 << 8) | 5, 1
 
 
@@ -165,7 +168,7 @@ def flush_udp(
     Args:
         netlink: A NETLINK_NETFILTER socket in the namespace.
         family: The address family.
-        ports: Only flows that have one of these as the destination of a direction are examined. None means all.
+        ports: Only flows that have one of these ports are examined. None means all.
         is_stale: Gets the original direction and the reply direction of each such flow.
 
     Returns:
@@ -176,7 +179,7 @@ def flush_udp(
     deletions = []
     for body in _list(netlink, family, _UDP):
         # Parsing is slow, and most entries are unrelated.
-        if ports is not None and encoded.isdisjoint(_DESTINATION_PORTS.findall(body)):
+        if ports is not None and encoded.isdisjoint(_PORTS.findall(body)):
             continue
         entry = parse_attributes(body, 4)
         original, reply = (Direction.read(entry.get(kind, b""), family) for kind in _DIRECTIONS)

@@ -100,7 +100,9 @@ def _facts(summary: TeamSummary) -> Iterator[tuple[str, str]]:
     roles = (role for role in API_ROLES if allows_privilege(team, DOCKER_API + role))
     yield "Docker socket", f"acts as the team, with the role {' or '.join(roles)}"
     yield "Domains", ", ".join(team.domains)
-    ports = format_ports(team) or f"free ones from {defaults.TEAM_FIRST_PORT} up"
+    ports = (
+        format_ports(team) or f"free ones from {defaults.TEAM_FIRST_PORT} up (UDP: to {defaults.TEAM_LAST_UDP_PORT})"
+    )
     yield "Ports", f"{ports}, and those that the cluster assigns"
     yield "Networks", ", ".join(["its own", *(f"{name} (shared)" for name in team.networks)])
     yield "Tasks", row["Tasks"]

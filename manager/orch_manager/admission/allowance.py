@@ -34,7 +34,7 @@ from orch_model.volumes.drivers import FileSystem, file_system_of, is_local_driv
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec, TaskSpec, Team, VolumeSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount, NetworkAttachmentConfig, PortConfig
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PORT_PROTOCOL_UDP, Mount, NetworkAttachmentConfig, PortConfig
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -149,12 +149,15 @@ class Allowance:
 
     def _ports(self, ports: Iterable[PortConfig]) -> Iterator[Excess]:
         """Yields the ports that the team may not choose. Those that the cluster assigns are always allowed."""
-        for port in (item.published_port for item in ports):
+        for item in ports:
+            port = item.published_port
+            # Tasks send from these, so the team would get the replies of other owners' flows.
+            is_source_port = item.protocol == PORT_PROTOCOL_UDP and port > defaults.TEAM_LAST_UDP_PORT
             if not port or lists_port(self._team, port):
                 continue
             if any(lists_port(other, port) for other in all_teams(self._reader).values()):
                 yield Excess(f"port {port} of another team")
-            elif self._team.ports or port < defaults.TEAM_FIRST_PORT:
+            elif self._team.ports or port < defaults.TEAM_FIRST_PORT or is_source_port:
                 yield Excess(f"port {port}", "--ports", str(port))
 
     def _network(self, spec: NetworkSpec) -> Iterator[Excess]:

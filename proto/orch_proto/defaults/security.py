@@ -91,6 +91,9 @@ TEAM_PORTS: Final = _group.add(
 TEAM_FIRST_PORT: Final = _group.add(
     "lowest port of a team", 1024, "port", "default", "unprivileged; its allowance can list other ports"
 )
+TEAM_LAST_UDP_PORT: Final = _group.add(
+    "highest published UDP port of a team", 32_767, "port", "default", "tasks send from the ports above it"
+)
 TEAM_LOCKED_BYTES: Final = _group.add(
     "ulimits memlock and msgqueue of a team",
     8192 * KIB,

@@ -12,11 +12,12 @@ from orch_manager.authorization.scope import TeamScope
 from orch_manager.state.owners import all_teams
 from orch_model.access.image_scope import ImageScope
 from orch_model.access.teams import team_name_problem
+from orch_network.datapath.rules import CONFINED_PORTS
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Network, Node, Secret, Service, Volume
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, Team
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PORT_PROTOCOL_UDP, PUBLISH_MODE_HOST
 from orch_rpc.errors import PermissionDenied
 from unit.trust.team_samples import DEPLOYER, admit, apply_request, service, state_with
 
@@ -135,6 +136,17 @@ def test_a_team_publishes_only_ports_in_range(owner: str, port: int, refusal: st
         all_teams(state)[owner].MergeFrom(Team(ports=[{"first": 443, "last": 443}, {"first": 8000, "last": 8099}]))
     spec.endpoint.ports.add(published_port=port, target_port=80)
     with pytest.raises(PermissionDenied, match=refusal) if refusal else nullcontext():
+        admit(state, spec)
+
+
+def test_a_team_publishes_no_udp_port_from_which_tasks_send() -> None:
+    """It would get the replies of another owner's flow. A TCP connection keeps its port."""
+    state, spec = state_with(), service()
+    spec.endpoint.ports.add(published_port=50051, target_port=80)
+    port = spec.endpoint.ports.add(published_port=CONFINED_PORTS[0] - 1, target_port=80, protocol=PORT_PROTOCOL_UDP)
+    admit(state, spec)
+    port.published_port += 1
+    with pytest.raises(PermissionDenied, match="--ports 32768,50051"):
         admit(state, spec)
 
 
