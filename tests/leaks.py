@@ -160,8 +160,8 @@ def _cgroups(is_selected: Callable[[str], bool]) -> Iterator[str]:
 
 def _ruleset(nft: list[str]) -> list[str]:
     result = subprocess.run([*nft, "--stateless", "list", "ruleset"], capture_output=True, text=True, check=True)
-    # The proxy's user stays in its set after the last route.
-    text = re.sub(r"(set route_users \{[^}]*?)elements = \{[^}]*\}", r"\1", result.stdout)
+    # The proxy's user stays in its set after the last route, and the host's ports are polled.
+    text = re.sub(r"(set (?:route_users|host_ports) \{[^}]*?)elements = \{[^}]*\}", r"\1", result.stdout)
     return [line.strip() for line in text.splitlines() if line.strip()]
 
 
