@@ -176,18 +176,22 @@ class NodeTable:
 
     def guard_host_ports(self) -> None:
         """Keeps tasks from the ports of the host's servers, whose clients' packets they would get as replies."""
-        ports = server_ports("udp")
+        ports = {port for port, bound in server_ports("udp").items() if not self._has_sole_publisher(port, bound)}
         keys = [port_words("udp", port) for port in ports] + [port_words("tcp", port) for port in server_ports("tcp")]
         repair_elements(self._nftables, {NODE_HOST_PORTS: dict.fromkeys(keys, b"")})
 
         def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
-            if self._port_uses[NODE_PUBLISHERS][original.source + port_words("udp", reply.port)]:
-                return False
             return reply.port in ports and _is_uplink(original.source) and reply.destination != original.source
 
         if added := ports - self._host_ports:
             conntrack.flush_udp(self._nftables.netlink, self._family, added, is_stale)
         self._host_ports = ports
+
+    def _has_sole_publisher(self, port: int, bound: Iterable[bytes]) -> bool:
+        """Returns whether one network publishes a UDP port at all addresses of this family where it is bound."""
+        words, at_address = port_words("udp", port), self._elements[NODE_PUBLISHED_AT]
+        routers = {at_address.get(address + words) for address in bound if family_of(address) is self._family}
+        return words in self._elements[NODE_PUBLISHED] or (len(routers) == 1 and None not in routers)
 
     def _check_user_rules(self) -> list[tuple[str, str]]:
         """Notices that a firewall reload has deleted the operator's rules. It may mean to, so they stay deleted."""
@@ -205,6 +209,7 @@ class NodeTable:
         ports = None if self._doubts_all_ports else self._redirected_ports
         if ports is not None and not ports:
             return 0
+        self.guard_host_ports()
         local = local_addresses(self._family)
 
         def router_of(flow: conntrack.Direction) -> bytes | None:
@@ -217,6 +222,10 @@ class NodeTable:
         def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
             if port_words("udp", reply.port) in self._sets[NODE_DATA_PATH_PORTS] and _is_uplink(original.source):
                 return True  # a task sent from this port before the nodes used it
+            own = int.from_bytes(original.source_port, "big")
+            is_publisher = self._port_uses[NODE_PUBLISHERS][original.source + port_words("udp", own)]
+            if is_publisher and own != reply.port and own in self._redirected_ports:
+                return True  # a server sent before its port was published, and got another one
             if router := router_of(original):
                 return reply.source != router
             if router := router_of(reply):  # the port's previous user sent first, so its peer's datagrams are replies
