@@ -223,7 +223,7 @@ def test_a_task_gets_no_datagrams_of_others(
 @pytest.mark.promise
 def test_a_confined_task_cannot_draw_a_published_port(lab: Lab, net: NetworkClient) -> None:
     """It makes the kernel choose source ports until one would be published."""
-    published = range(61000, 61300)
+    published = range(32768, 65536, 100)
     net.ports_set([port_of("c", number) for number in published])
     path = net.attach(Task("thief", (TaskAddress(FRONT.id, "10.0.1.66", "fd00:1::66"),), confined=True))
     drawn = set()
@@ -317,3 +317,22 @@ def test_publishing_a_port_takes_no_flow_of_another_network(lab: Lab, net: Netwo
         until(net.flows_settle)
         phone.sendto(b"?", (peer, 7000))
         assert server.recvfrom(1)[1][1] == 5060
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_tasks_connect_while_the_highest_ports_are_published(lab: Lab, net: NetworkClient, protocol: str) -> None:
+    """A TURN server publishes them. A task that draws one as its source port needs a replacement from elsewhere."""
+    path, kind = lab.task_path("a"), socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
+    lab.serve(lab.client_path, "outside", 80, kind=protocol)
+    until(lambda: arrives(path, (CLIENT6, 7), lab.client_path))
+    net.ports_set([replace(port_of("c", number), protocol=protocol, endpoints=()) for number in range(60999, 65536)])
+    until(net.flows_settle)
+    for peer in (Lab.CLIENT_ADDRESS, CLIENT6):
+        with in_network_namespace(path, socket.socket, family_of(peer), kind) as client:
+            client.settimeout(2)
+            client.bind(("", 60999))
+            client.connect((peer, 80))
+            client.send(b"?")
+            assert b"outside" in client.recv(100)
+    assert net.reconcile() == []

@@ -21,7 +21,8 @@ The node and each router have one table per address family in use, with the same
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from orch_kernel.user_namespace import in_user_namespace
@@ -96,7 +97,7 @@ NODE_HOST, ROUTER_HOST, ROUTE_HOST = 1, 2, 3
 CONFINED_HOST, CONFINED_GROUP = 4, 1
 #: The router's fourth address, from which other tasks connect. No port leads to it, so no client matches their flows.
 OUTBOUND_HOST = 5
-#: The source ports of confined tasks begin with Linux's ephemeral ports. The spare ones lie above those.
+#: The source ports of confined tasks begin with Linux's ephemeral ports. The spare ones usually lie above those.
 CONFINED_PORTS, _SPARE_PORTS = range(32768, 65536), range(61000, 65536)
 
 
@@ -232,7 +233,15 @@ def _from_ports_of_others(family: Family) -> tuple[bytes, bytes]:
     return _from_port_in(NODE_PUBLISHED_PORTS) + _is_not_publisher(family), _from_port_in(NODE_HOST_PORTS)
 
 
-def _masquerade_source_ports(family: Family) -> list[NftRule]:
+def spare_ports(published: Iterable[bytes]) -> range:
+    """Returns the replacements for forbidden source ports: the highest block with the fewest of these port keys."""
+    size, end = len(_SPARE_PORTS), _SPARE_PORTS.stop
+    taken = Counter((end - 1 - int.from_bytes(key[-4:-2], "big")) // size for key in published)
+    end -= size * min(range(len(CONFINED_PORTS) // size), key=lambda block: taken[block])
+    return range(end - size, end)
+
+
+def _masquerade_source_ports(family: Family, spare: range) -> list[NftRule]:
     """Returns the rules that give a task another source port if it may not use its own."""
     rules = []
     for protocol in PROTOCOL_NUMBERS.values():
@@ -240,9 +249,7 @@ def _masquerade_source_ports(family: Family) -> list[NftRule]:
             *(x.input_link_name(R0), x.equals(R0, limits.UPLINK_PREFIX.encode())),
             *(x.layer4_protocol(R0), x.equals(R0, bytes((protocol,)))),
         )
-        rules += [
-            _rule(*match, port, x.masquerade_to(_SPARE_PORTS, random=True)) for port in _from_ports_of_others(family)
-        ]
+        rules += [_rule(*match, port, x.masquerade_to(spare, random=True)) for port in _from_ports_of_others(family)]
         rules.append(_rule(*match, _from_confined(family), x.masquerade_to(CONFINED_PORTS)))
         if protocol == x.PROTOCOL_UDP:
             # Publishing a port takes over its UDP flows, so they avoid the ports that any team may publish.
@@ -251,7 +258,7 @@ def _masquerade_source_ports(family: Family) -> list[NftRule]:
     return rules
 
 
-def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
+def node_ruleset(family: Family, *, only_own_links: bool, spare: range = _SPARE_PORTS) -> Ruleset:
     """Returns the node's table: published ports, masquerading, network isolation and the operator's chain.
 
     With ``only_own_links``, it drops what the host would forward between links that are not orch's.
@@ -346,7 +353,7 @@ def node_ruleset(family: Family, *, only_own_links: bool) -> Ruleset:
             (
                 _nat("postrouting", HOOK_POSTROUTING, PRIORITY_SRCNAT),
                 (
-                    *_masquerade_source_ports(family),
+                    *_masquerade_source_ports(family, spare),
                     # Connections from the node to 127.0.0.1:PORT. A router cannot reply to a loopback address.
                     _rule(*to_routers, x.source_address(family, R0), x.in_subnet(R0, *loopback_pool), x.masquerade()),
                     # Connections from a task to a published port. Its router would see its own address as the source.

@@ -23,6 +23,7 @@ from orch_network.datapath.rules import (
     NODE_ROUTE_USERS,
     node_ruleset,
     port_words,
+    spare_ports,
 )
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
 from orch_network.errors import NetworkLimitExceeded
@@ -78,6 +79,7 @@ class NodeTable:
         self._redirected_ports: set[int] = set()
         #: Whether UDP flows may have missed a change of any port, because of a restart, a repair or a new data path.
         self._doubts_all_ports = True
+        self._spare_ports = spare_ports(())
         self._host_ports: set[int] = set()
         self._had_user_rules = False
         #: Whether the operator's chain was deleted with its rules, and has been empty since.
@@ -160,9 +162,11 @@ class NodeTable:
     def repair(self) -> list[tuple[str, str]]:
         """Repairs the table. Returns the repairs as (kind, detail)."""
         repairs = self._check_user_rules()
-        ruleset = node_ruleset(self._family, only_own_links=self._forwarding.is_restricted(self._family))
-        repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
         self._port_uses = _count_ports(self._elements)
+        self._spare_ports = self._choose_spare_ports()
+        is_restricted = self._forwarding.is_restricted(self._family)
+        ruleset = node_ruleset(self._family, only_own_links=is_restricted, spare=self._spare_ports)
+        repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
         ports = {set_name: dict.fromkeys(uses, b"") for set_name, uses in self._port_uses.items()}
         desired = {**self._elements, **ports, **self._sets}
         repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
@@ -187,6 +191,9 @@ class NodeTable:
             conntrack.flush_udp(self._nftables.netlink, self._family, added, is_stale)
         self._host_ports = ports
 
+    def _choose_spare_ports(self) -> range:
+        return spare_ports(self._port_uses[NODE_PUBLISHED_PORTS].elements())
+
     def _has_sole_publisher(self, port: int, bound: Iterable[bytes]) -> bool:
         """Returns whether one network publishes a UDP port at all addresses of this family where it is bound."""
         words, at_address = port_words("udp", port), self._elements[NODE_PUBLISHED_AT]
@@ -206,6 +213,8 @@ class NodeTable:
 
     def flush_redirected_flows(self, local_addresses: Callable[[Family], Collection[bytes]]) -> int:
         """Deletes the UDP flows that no longer lead where their port does, and returns their number."""
+        if self._spare_ports != self._choose_spare_ports():
+            self.repair()
         ports = None if self._doubts_all_ports else self._redirected_ports
         if ports is not None and not ports:
             return 0
