@@ -336,3 +336,25 @@ def test_tasks_connect_while_the_highest_ports_are_published(lab: Lab, net: Netw
             client.send(b"?")
             assert b"outside" in client.recv(100)
     assert net.reconcile() == []
+
+
+@pytest.mark.promise
+def test_publishing_a_port_takes_no_flow_that_was_pushed_to_it(lab: Lab, net: NetworkClient) -> None:
+    """A task's flow makes the kernel give the host's flow another source port, which may be one that a team can publish."""
+    peer = (Lab.CLIENT_ADDRESS, 7000)
+    until(lambda: arrives(lab.task_path("c"), peer, lab.client_path))
+    with (
+        udp_socket(lab.client_path, 5) as server,
+        udp_socket(lab.task_path("c")) as thief,
+        udp_socket(lab.node_path, 2) as host,
+    ):
+        server.bind(peer)
+        for sender in (thief, host):
+            sender.bind(("", 40000))
+            sender.connect(peer)
+            sender.send(b"?")
+            _, seen_as = server.recvfrom(1)
+        net.port_patch(port_of("c", seen_as[1]))
+        until(net.flows_settle)
+        server.sendto(b"secret", seen_as)
+        assert host.recv(100) == b"secret"

@@ -238,7 +238,8 @@ class NodeTable:
             if router := router_of(original):
                 return reply.source != router
             if router := router_of(reply):  # the port's previous user sent first, so its peer's datagrams are replies
-                return original.source != router
+                was_remapped = original.source in local and own != reply.port  # by the kernel, after a collision
+                return original.source != router and not was_remapped
             return reply.source != original.destination and _is_uplink(reply.source)
 
         count = conntrack.flush_udp(self._nftables.netlink, self._family, ports, is_stale)
