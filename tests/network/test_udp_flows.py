@@ -340,7 +340,7 @@ def test_tasks_connect_while_the_highest_ports_are_published(lab: Lab, net: Netw
 
 @pytest.mark.promise
 def test_publishing_a_port_takes_no_flow_that_was_pushed_to_it(lab: Lab, net: NetworkClient) -> None:
-    """A task's flow makes the kernel give the host's flow another source port, which may be one that a team can publish."""
+    """A task's flow makes the kernel give the host's flow another source port, which a team may publish."""
     peer = (Lab.CLIENT_ADDRESS, 7000)
     until(lambda: arrives(lab.task_path("c"), peer, lab.client_path))
     with (
