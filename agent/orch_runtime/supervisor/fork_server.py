@@ -7,6 +7,7 @@ receives only flags and descriptors. A child's arguments are in an in-memory fil
 
 from __future__ import annotations
 
+import errno
 import marshal
 import os
 import signal
@@ -46,6 +47,7 @@ class ForkServer:
     """
 
     def __init__(self, root: str, loop: Loop, *, below_keeper: bool) -> None:
+        self._is_below_keeper = below_keeper
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # Children need these cached answers, and cannot read the host's /proc at that point.
         last_capability()
@@ -88,6 +90,11 @@ class ForkServer:
             self._restart_supervisor("it did not respond")
         if failure:
             raise KernelError(*failure)
+        if not pidfds:  # the limit was lowered meanwhile, so the kernel has dropped it
+            os.kill(pid, signal.SIGKILL)
+            if not self._is_below_keeper:
+                os.waitpid(pid, 0)
+            raise KernelError("recvmsg", errno.EMFILE)
         return pid, pidfds[0]
 
     def _restart_supervisor(self, reason: str) -> NoReturn:
