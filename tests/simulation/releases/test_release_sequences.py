@@ -15,6 +15,7 @@ from simulation.releases.scripts import SCRIPTS
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("name", sorted(SCRIPTS.keys() - {fault.name for fault in FAULTS}))
 def test_a_fixed_fault_stays_fixed(name: str) -> None:
     """Every invariant holds throughout the script."""
