@@ -77,7 +77,7 @@ class UsageRecorder:
                 if end % defaults.USAGE_COARSE_STEP_MS == 0:
                     await asyncio.to_thread(self._save)
         finally:
-            await asyncio.to_thread(self._save)
+            await asyncio.to_thread(self._close, list(self._ended.values()))
 
     async def _read_tasks(self) -> list[tuple[Task, Reading]]:
         try:
@@ -111,6 +111,13 @@ class UsageRecorder:
             self._history.record(at_unix_ms, node, tasks)
             for task, status in ended:
                 self._history.record_end(task, status)
+
+    def _close(self, ended: list[tuple[Task, TaskStatus]]) -> None:
+        """Saves the history, with the tasks that have ended since the last sample."""
+        with self._lock:
+            for task, status in ended:
+                self._history.record_end(task, status)
+        self._save()
 
     def _load(self) -> None:
         self._read_node()

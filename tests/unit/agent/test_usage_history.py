@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -18,7 +20,7 @@ from orch_model.usage import pack, unpack
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall, UsageResult
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import FAILURE_REASON_OOM, TaskStatus
+from orch_proto.types_pb2 import FAILURE_REASON_OOM, TASK_STATE_FAILED, TaskStatus
 
 STEP, COARSE, HOUR = 10_000, 300_000, 3_600_000
 START = 1_800_000_000_000
@@ -128,3 +130,28 @@ def test_the_history_is_on_the_disk_before_it_replaces_the_old(tmp_path: Path, m
     monkeypatch.setattr(os, "fsync", lambda _: was_replaced.append(file.exists()))
     UsageRecorder(cast("Any", None), {}, tmp_path)._save()
     assert was_replaced == [False, True]
+
+
+def test_a_stop_keeps_the_tasks_that_ended_since_the_last_sample(tmp_path: Path) -> None:
+    """A restart of orchd must not hide that a task ran out of memory."""
+
+    async def scenario() -> None:
+        has_started = asyncio.Event()
+
+        async def stats() -> list[object]:
+            has_started.set()
+            return []
+
+        recorder = UsageRecorder(cast("Any", SimpleNamespace(stats=stats)), {}, tmp_path)
+        running = asyncio.create_task(recorder.run())
+        await has_started.wait()
+        status = TaskStatus(state=TASK_STATE_FAILED, timestamp_unix_ms=START, reason=FAILURE_REASON_OOM)
+        status.container.started_at_unix_ms = START
+        recorder.task_changed(task("a"), status)
+        running.cancel()
+        await asyncio.wait([running])
+
+    asyncio.run(scenario())
+    history = UsageHistory()
+    history.load((tmp_path / "history").read_bytes())
+    assert [series.failure for series in ask(history, START, STEP, 1).series] == [FAILURE_REASON_OOM]
