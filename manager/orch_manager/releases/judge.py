@@ -10,8 +10,9 @@ from orch_manager.releases.stack_outcomes import is_on_trial
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_model.services.modes import desired_tasks, is_job, is_standalone
 from orch_model.services.releases import fails_requests
 from orch_model.services.slots import is_unplaced
@@ -42,6 +43,8 @@ def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[T
         edited.trial.cause, edited.trial.task_id = verdict.cause, verdict.task_id
     # A service without tasks succeeds, but that says nothing about its programs.
     edited.has_run |= verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and desired_tasks(service) != 0
+    if not is_converted(cluster_of(transaction)):
+        edited.ClearField("trial")  # the store would not keep it, so it would be written again and again
     if edited != service:
         transaction.stage(edited)
     return verdict.review_at_ms

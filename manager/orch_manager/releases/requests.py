@@ -18,8 +18,9 @@ from orch_manager.state.faults import attempt, replay
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import has_canary
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
@@ -190,7 +191,7 @@ class RequestJudge:
 
     def _judge(self, transaction: Transaction, service: Service) -> None:
         comparison = self._compare(service)
-        if fails_requests(service):
+        if fails_requests(service) or not is_converted(cluster_of(transaction)):  # a failure could not be stored yet
             return
         figures = comparison.failure()
         if figures is not None:
