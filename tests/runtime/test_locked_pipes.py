@@ -62,7 +62,10 @@ def _assert_node_works(node: RuntimeNode) -> None:
     """Checks that a container runs, logs and exits while the lock is held. That needs the keeper too."""
     holders = wait_for(_holders, "the lock")
     with node.client() as client:
-        assert node.run_to_completion(client, node.plan(["echo", "other"]))[1] == "other\n"
+        # Long output takes several requests to the pipe server, and none of it may follow the report of the exit.
+        for lines in (1, 10000):
+            output = node.run_to_completion(client, node.plan(["seq", str(lines)]))[1]
+            assert len(output.splitlines()) == lines
     assert _holders() == holders
 
 
@@ -97,9 +100,11 @@ def test_a_lock_that_outlives_its_container(own_node: RuntimeNode, layer: str, n
         os.close(pidfd)
         wait_for(_holders, "the lock")
         client.delete(state.id, force=True)
-    _assert_node_works(own_node)
-    holder.kill()
-    holder.wait()
+    try:
+        _assert_node_works(own_node)
+    finally:
+        holder.kill()
+        holder.wait()
 
 
 def test_a_check_that_locks_its_output_times_out(own_node: RuntimeNode, layer: str) -> None:

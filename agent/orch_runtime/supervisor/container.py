@@ -134,9 +134,11 @@ class Container:
 
     def to_wire(self) -> dict[str, object]:
         """Returns the fields of `protocol.ContainerState`."""
+        # A client that sees the exit expects the log to be complete.
+        is_logging = self.log is not None and self.log.is_awaited
         return {
             "id": self.id,
-            "status": self.status,
+            "status": names.STATUS_RUNNING if is_logging else self.status,
             "pid": self.pid,
             "created_at_unix_ms": self.created_at_unix_ms,
             "started_at_unix_ms": self.started_at_unix_ms,

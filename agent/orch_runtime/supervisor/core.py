@@ -377,6 +377,15 @@ class Supervisor:
             container.warnings += container.start_error()
         self._states.save(container)
         self._release(container)
+        if container.log is None:
+            self._publish_exit(container)
+        else:
+            container.log.when_flushed(lambda: self._publish_exit(container))
+        waiting, container.on_exit = container.on_exit, []
+        for callback in waiting:
+            callback()
+
+    def _publish_exit(self, container: Container) -> None:
         self.publish(
             {
                 "event": names.EVENT_EXIT,
@@ -387,9 +396,6 @@ class Supervisor:
                 "finished_at_unix_ms": container.finished_at_unix_ms,
             }
         )
-        waiting, container.on_exit = container.on_exit, []
-        for callback in waiting:
-            callback()
 
     def _finish_log(self, container: Container) -> None:
         if container.log is not None:
@@ -420,6 +426,8 @@ class Supervisor:
 
     def _remove(self, container: Container) -> None:
         self._finish_log(container)
+        if container.log is not None:
+            container.log.stop_waiting()  # A later report could be taken for that of a new container with this ID.
         self._release(container)
         self.store.drop(names.CONTROL_PREFIX + container.id)
         container.remove_files()

@@ -236,6 +236,7 @@ class LogPump:
             self._file = LogFile(path, max_bytes, max_files)
         self._outputs = [] if has_terminal else [self._follow(fd) for fd in descriptors]
         self._unfinished = len(self._outputs) + 1  # the pipes, and the call of `finish`
+        self._on_flushed: Callable[[], None] | None = None
 
     @property
     def dropped(self) -> int:
@@ -339,6 +340,23 @@ class LogPump:
         release(self.descriptors)
         self._close_if_last()
 
+    def when_flushed(self, action: Callable[[], None]) -> None:
+        """Calls `action` once `finish` has logged the last line, which it may have done already."""
+        self._on_flushed = action
+        if not self._unfinished:
+            self.stop_waiting()
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the action of `when_flushed` has yet to be called."""
+        return self._on_flushed is not None
+
+    def stop_waiting(self) -> None:
+        """Calls the action of `when_flushed` now, if there is one."""
+        action, self._on_flushed = self._on_flushed, None
+        if action is not None:
+            action()
+
     def _close_if_last(self) -> None:
         self._unfinished -= 1
         if self._unfinished:
@@ -350,3 +368,4 @@ class LogPump:
         if self._file is not None:
             self._file.write([])  # reports dropped lines
             self._file.close()
+        self.stop_waiting()
