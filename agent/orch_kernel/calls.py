@@ -1,6 +1,6 @@
 """Raw system calls through ctypes.
 
-Calls hold the GIL (`ctypes.PyDLL`), so no thread switch can happen around clone3 and errno is not lost. System
+Most calls hold the GIL (`ctypes.PyDLL`), so no thread switch can happen around clone3 and errno is not lost. System
 call numbers from 424 up are the same on every architecture. Older ones are listed per architecture.
 """
 
@@ -34,9 +34,12 @@ def raise_errno(call: str, path: str | bytes = "") -> None:
     raise KernelError(call, get_errno(), path.decode(errors="replace") if isinstance(path, bytes) else path)
 
 
-def function(name: str, *argument_types: type[object], result: type[object] = c_int) -> ctypes._NamedFuncPointer:
-    """Returns the libc function `name` with the given prototype."""
-    found = _libc[name]  # a new object, unlike an attribute
+def function(
+    name: str, *argument_types: type[object], result: type[object] = c_int, may_block: bool = False
+) -> ctypes._NamedFuncPointer:
+    """Returns the libc function `name` with the given prototype. With `may_block`, other threads run during a call."""
+    library = ctypes.CDLL(None, use_errno=True) if may_block else _libc
+    found = library[name]  # a new object, unlike an attribute
     found.argtypes = list(argument_types)  # type: ignore[arg-type]
     found.restype = result
     return found

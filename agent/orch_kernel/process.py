@@ -50,7 +50,7 @@ _capget = function("capget", c_void_p, c_void_p)
 _setfsuid = function("setfsuid", c_uint)
 _setfsgid = function("setfsgid", c_uint)
 _fallocate = function("fallocate", c_int, c_int, c_long, c_long)
-_tee = function("tee", c_int, c_int, c_size_t, c_uint, result=c_long)
+_tee = function("tee", c_int, c_int, c_size_t, c_uint, result=c_long, may_block=True)  # it waits for the locks
 
 _CAP_VERSION_3 = 0x20080522
 SPLICE_F_NONBLOCK = 2

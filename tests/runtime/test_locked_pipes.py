@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -105,6 +106,22 @@ def test_a_lock_that_outlives_its_container(own_node: RuntimeNode, layer: str, n
     finally:
         holder.kill()
         holder.wait()
+
+
+def test_a_copy_from_a_locked_pipe_stops_only_its_thread(layer: str) -> None:
+    """A program can take the lock just before the pipe server calls tee(2)."""
+    script = (
+        "import os, threading; from orch_kernel.process import tee\n"
+        "thread = threading.Thread(target=tee, args=(0, os.pipe()[1], 1)); thread.start(); thread.join(0.2)\n"
+        "print(thread.is_alive(), flush=True)"
+    )
+    with subprocess.Popen([layer + _PROGRAM, "1"], stdout=subprocess.PIPE) as holder:
+        wait_for(_holders, "the lock")
+        with subprocess.Popen([sys.executable, "-c", script], stdin=holder.stdout, stdout=subprocess.PIPE) as server:
+            assert server.stdout is not None
+            is_waiting = server.stdout.readline()
+            holder.kill()
+    assert is_waiting == b"True\n"
 
 
 def test_a_check_that_locks_its_output_times_out(own_node: RuntimeNode, layer: str) -> None:
