@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from orch_model.services.releases import ROLLBACK_STATES
+from orch_model.services.revisions import is_waiting
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE, ApplyStackResponse, Grant, ObjectChange
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
@@ -88,8 +89,8 @@ def service_version(service: Service, running: set[int]) -> ServiceVersion:
     has_new = any((number == service.spec_version) != is_rolled_back for number in running)
     if has_old and has_new:
         return ServiceVersion.MIXED
-    is_waiting = service.waits_for and service.HasField("previous_spec")
-    return ServiceVersion.OLD if has_old or is_rolled_back or is_waiting else ServiceVersion.NEW
+    is_held = is_waiting(service) and service.HasField("previous")
+    return ServiceVersion.OLD if has_old or is_rolled_back or is_held else ServiceVersion.NEW
 
 
 def latest_deployment(stack: Stack) -> Deployment:

@@ -197,9 +197,9 @@ class Services(Objects[Service]):
             version_index=0 if isinstance(service, str) else stored.meta.version_index,
             rollback=True,
             force=force,
-            logins=await _logins(stored.previous_spec, registry_auth),
+            logins=await _logins(stored.previous.spec, registry_auth),
         )
-        await self._wait_for_ports(stored, stored.previous_spec, RELEASE_TIMEOUT_S)
+        await self._wait_for_ports(stored, stored.previous.spec, RELEASE_TIMEOUT_S)
         return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
 
     async def pause(self, service: str | Service) -> WriteResult[Service]:

@@ -21,7 +21,7 @@ from orch_model.services.modes import (
     is_scheduled,
     monitor_ms,
 )
-from orch_model.services.releases import can_roll_back
+from orch_model.services.revisions import can_roll_back
 from orch_model.templates.placeholders import container_id
 from orch_proto import defaults
 from orch_proto.control_pb2 import TaskCounts
@@ -43,7 +43,7 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
     document = object_header(service.id, service.meta)
     document["Spec"] = service_spec_document(service.spec, insert_defaults=insert_defaults)
     if can_roll_back(service):  # some clients roll back by sending it
-        document["PreviousSpec"] = service_spec_document(service.previous_spec)
+        document["PreviousSpec"] = service_spec_document(service.previous.spec)
     addresses = [
         {"NetworkID": vip.network_id, "Addr": _with_prefix_length(vip.address, networks.get(vip.network_id))}
         for vip in service.endpoint.virtual_ips
@@ -58,7 +58,7 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
                 "State": enum_word(UpdateState, status.state),
                 "StartedAt": timestamp_ms(status.started_at_unix_ms),
                 "CompletedAt": status.completed_at_unix_ms and timestamp_ms(status.completed_at_unix_ms),
-                "Message": service.waits_for or status.message,
+                "Message": service.wait.message or status.message,
             }
         )
     if awaits_promotion(service):

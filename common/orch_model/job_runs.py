@@ -58,7 +58,7 @@ def job_runs(service: Service, tasks: Sequence[Task]) -> list[JobRun]:
         own, is_current = [task for task in tasks if task.spec_version == number], number == service.spec_version
         slots = current_run(Service(spec_version=number), own).values()
         started_ms = min((task.meta.created_at_unix_ms for task in own), default=0)
-        run = JobRun(number=number, started_at_unix_ms=started_ms, reason=service.waits_for if is_current else "")
+        run = JobRun(number=number, started_at_unix_ms=started_ms, reason=service.wait.message if is_current else "")
         is_failing = service.outcome == objects.RELEASE_OUTCOME_FAILED
         is_over = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED or (is_failing and not _is_working(slots))
         if slots and (is_over or not is_current):

@@ -119,6 +119,35 @@ RUN_OUTCOME_SKIPPED: RunOutcome.ValueType  # 5
 RUN_OUTCOME_MISSED: RunOutcome.ValueType  # 6
 Global___RunOutcome: _TypeAlias = RunOutcome  # noqa: Y015
 
+class _WaitReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    WAIT_REASON_UNCHECKED: _WaitReason.ValueType  # 0
+    WAIT_REASON_CONDITION: _WaitReason.ValueType  # 1
+    """The dependency does not meet its condition yet."""
+    WAIT_REASON_PROMOTION: _WaitReason.ValueType  # 2
+    """Its canary has to be promoted. It may be an indirect dependency."""
+    WAIT_REASON_STOPPED_ROLLOUT: _WaitReason.ValueType  # 3
+    """Its rollout is paused or was rolled back."""
+    WAIT_REASON_PARTNER: _WaitReason.ValueType  # 4
+    """The service whose network this one shares was removed."""
+
+class WaitReason(_WaitReason, metaclass=_WaitReasonEnumTypeWrapper): ...
+
+WAIT_REASON_UNCHECKED: WaitReason.ValueType  # 0
+WAIT_REASON_CONDITION: WaitReason.ValueType  # 1
+"""The dependency does not meet its condition yet."""
+WAIT_REASON_PROMOTION: WaitReason.ValueType  # 2
+"""Its canary has to be promoted. It may be an indirect dependency."""
+WAIT_REASON_STOPPED_ROLLOUT: WaitReason.ValueType  # 3
+"""Its rollout is paused or was rolled back."""
+WAIT_REASON_PARTNER: WaitReason.ValueType  # 4
+"""The service whose network this one shares was removed."""
+Global___WaitReason: _TypeAlias = WaitReason  # noqa: Y015
+
 class _MoveState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1217,28 +1246,32 @@ class Service(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
-    PREVIOUS_SPEC_FIELD_NUMBER: _builtins.int
-    PREVIOUS_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    STABLE_REVISION_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
     UPDATE_STATUS_FIELD_NUMBER: _builtins.int
     JOB_STATUS_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
     GLOBAL_NODES_FIELD_NUMBER: _builtins.int
-    WAITS_FOR_FIELD_NUMBER: _builtins.int
-    WAITS_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     TRIAL_FIELD_NUMBER: _builtins.int
-    HAS_RUN_FIELD_NUMBER: _builtins.int
-    PREVIOUS_NEVER_RAN_FIELD_NUMBER: _builtins.int
     SCALED_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNROUTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
     FIRST_OPEN_VERSION_FIELD_NUMBER: _builtins.int
+    PREVIOUS_SPEC_FIELD_NUMBER: _builtins.int
+    PREVIOUS_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    WAITS_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HAS_RUN_FIELD_NUMBER: _builtins.int
+    PREVIOUS_NEVER_RAN_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -1246,28 +1279,21 @@ class Service(_message.Message):
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
     restores the earlier number, so slots that the update had not reached are left alone.
     """
-    previous_spec_version: _builtins.int
+    revision: _builtins.int
+    """The number of the latest revision, which `spec` holds together with the settings. A rollback restores a number."""
+    stable_revision: _builtins.int
+    """The number of the last revision that succeeded: the latest or the previous one. Unset for a new service."""
     pending_delete: _builtins.bool
     """The service is being removed and is waiting for its tasks to stop."""
     stack_id: _builtins.str
     global_nodes: _builtins.int
     """Global services only: the number of nodes that should run a task. Unset until the orchestrator has counted them."""
-    waits_for: _builtins.str
-    """Describes the dependency that blocks the creation of tasks for this version. A deploy sets it and the orchestrator
-    clears it. It is not set again if the dependency fails later.
-    """
-    waits_since_unix_ms: _builtins.int
-    """When the deploy set `waits_for`."""
     highest_spec_version: _builtins.int
     """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
     deploy_request_id: _builtins.str
     """Jobs only: the ApplyStackRequest.request_id of the last deploy that started a run."""
     outcome: Global___ReleaseOutcome.ValueType
     """How the latest change has fared."""
-    has_run: _builtins.bool
-    """The programs of this spec have worked in all slots. Scaling, labels and restarts do not reset it."""
-    previous_never_ran: _builtins.bool
-    """`previous_spec` was abandoned before it had run, so no rollback restores it. Its tasks may still be stopping."""
     scaled: _builtins.bool
     """The replica count was set on its own, not as part of a release. A rollback of the stack keeps it."""
     idle_since_unix_ms: _builtins.int
@@ -1276,6 +1302,11 @@ class Service(_message.Message):
     """When it lost its last route, while the requests to that may still be in flight. Otherwise 0."""
     first_open_version: _builtins.int
     """Only in the state of 0.1.0."""
+    previous_spec_version: _builtins.int
+    waits_for: _builtins.str
+    waits_since_unix_ms: _builtins.int
+    has_run: _builtins.bool
+    previous_never_ran: _builtins.bool
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     team: _builtins.str
@@ -1285,15 +1316,21 @@ class Service(_message.Message):
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
-    def previous_spec(self) -> _specs_pb2.ServiceSpec:
-        """The last spec that ran before this one, unless `previous_never_ran` is set."""
+    def previous(self) -> Global___Revision:
+        """The stable revision while there is a candidate. Otherwise the one that the latest has replaced."""
 
     @_builtins.property
     def endpoint(self) -> _types_pb2.Endpoint: ...
     @_builtins.property
-    def update_status(self) -> _types_pb2.UpdateStatus: ...
+    def update_status(self) -> _types_pb2.UpdateStatus:
+        """The rollout of the latest revision."""
+
     @_builtins.property
     def job_status(self) -> Global___JobStatus: ...
+    @_builtins.property
+    def wait(self) -> Global___Wait:
+        """What keeps the latest revision, or a job's run, from starting. A dependency that fails later sets nothing."""
+
     @_builtins.property
     def trial(self) -> Global___Trial: ...
     @_builtins.property
@@ -1302,6 +1339,8 @@ class Service(_message.Message):
 
     @_builtins.property
     def autoscale(self) -> Global___AutoscaleStatus: ...
+    @_builtins.property
+    def previous_spec(self) -> _specs_pb2.ServiceSpec: ...
     def __init__(
         self,
         *,
@@ -1309,40 +1348,131 @@ class Service(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         spec: _specs_pb2.ServiceSpec | None = ...,
         spec_version: _builtins.int = ...,
-        previous_spec: _specs_pb2.ServiceSpec | None = ...,
-        previous_spec_version: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        stable_revision: _builtins.int | None = ...,
+        previous: Global___Revision | None = ...,
         endpoint: _types_pb2.Endpoint | None = ...,
         update_status: _types_pb2.UpdateStatus | None = ...,
         job_status: Global___JobStatus | None = ...,
         pending_delete: _builtins.bool = ...,
         stack_id: _builtins.str = ...,
         global_nodes: _builtins.int | None = ...,
-        waits_for: _builtins.str = ...,
-        waits_since_unix_ms: _builtins.int = ...,
+        wait: Global___Wait | None = ...,
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
         outcome: Global___ReleaseOutcome.ValueType = ...,
         trial: Global___Trial | None = ...,
-        has_run: _builtins.bool = ...,
-        previous_never_ran: _builtins.bool = ...,
         scaled: _builtins.bool = ...,
         certificates: _abc.Iterable[Global___CertificateStatus] | None = ...,
         idle_since_unix_ms: _builtins.int = ...,
         unrouted_at_unix_ms: _builtins.int = ...,
         autoscale: Global___AutoscaleStatus | None = ...,
         first_open_version: _builtins.int = ...,
+        previous_spec: _specs_pb2.ServiceSpec | None = ...,
+        previous_spec_version: _builtins.int = ...,
+        waits_for: _builtins.str = ...,
+        waits_since_unix_ms: _builtins.int = ...,
+        has_run: _builtins.bool = ...,
+        previous_never_ran: _builtins.bool = ...,
         fault: _builtins.str = ...,
         team: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "trial", b"trial", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
+    _WhichOneofReturnType__stable_revision: _TypeAlias = _typing.Literal["stable_revision"]  # noqa: Y015
+    _WhichOneofArgType__stable_revision: _TypeAlias = _typing.Literal["_stable_revision", b"_stable_revision"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__global_nodes) -> _WhichOneofReturnType__global_nodes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stable_revision) -> _WhichOneofReturnType__stable_revision | None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class Revision(_message.Message):
+    """An earlier version of all that a service's tasks need in order to serve."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    LOST_SLOTS_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    spec_version: _builtins.int
+    """What its tasks record. Revisions that can take over each other's tasks share it."""
+    outcome: Global___ReleaseOutcome.ValueType
+    """SUCCEEDED, or SUPERSEDED for a candidate that was given up. Only the first can be restored."""
+    requests: _builtins.int
+    """Its recent requests when a candidate came, and the 5xx answers among them. A new leader has no counts of its own."""
+    errors: _builtins.int
+    @_builtins.property
+    def spec(self) -> _specs_pb2.ServiceSpec:
+        """The settings in it are those that a rollback restores. Until then, the service's own apply."""
+
+    @_builtins.property
+    def lost_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The slots (numbers or node IDs) whose volumes a candidate has taken over. Only a rollback takes them back."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        spec_version: _builtins.int = ...,
+        spec: _specs_pb2.ServiceSpec | None = ...,
+        outcome: Global___ReleaseOutcome.ValueType = ...,
+        lost_slots: _abc.Iterable[_builtins.str] | None = ...,
+        requests: _builtins.int = ...,
+        errors: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "requests", b"requests", "spec", b"spec", "spec_version", b"spec_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Revision: _TypeAlias = Revision  # noqa: Y015
+
+@_typing.final
+class Wait(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_STABLE_FIELD_NUMBER: _builtins.int
+    reason: Global___WaitReason.ValueType
+    service: _builtins.str
+    """The name of the awaited service."""
+    message: _builtins.str
+    """For people, such as "waits for shop_db to be healthy (1 of 3)"."""
+    since_unix_ms: _builtins.int
+    accepts_stable: _builtins.bool
+    """A job's run that is not part of a release: whichever revision of a dependency serves will do."""
+    def __init__(
+        self,
+        *,
+        reason: Global___WaitReason.ValueType = ...,
+        service: _builtins.str = ...,
+        message: _builtins.str = ...,
+        since_unix_ms: _builtins.int = ...,
+        accepts_stable: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_stable", b"accepts_stable", "message", b"message", "reason", b"reason", "service", b"service", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Wait: _TypeAlias = Wait  # noqa: Y015
 
 @_typing.final
 class AutoscaleStatus(_message.Message):

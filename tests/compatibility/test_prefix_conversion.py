@@ -231,8 +231,8 @@ def test_the_version_before_a_failed_release_was_protected() -> None:
     state = OldState("shop")
     state.add(Config, "shop_script")
     service = state.service("infra_agent", configs=[{"config_id": "shop_script"}])
-    service.previous_spec.CopyFrom(service.spec)
-    service.previous_spec.task.container.privileges.privileged = True
+    service.previous.spec.CopyFrom(service.spec)
+    service.previous.spec.task.container.privileges.privileged = True
     service.outcome = RELEASE_OUTCOME_FAILED
     assert not state.convert()
 
@@ -269,10 +269,10 @@ def test_earlier_versions_count() -> None:
     """A task that still runs one keeps its stack from the team. A mere rollback target is dropped."""
     state = OldState("shop")
     state.service("shop-a_web", **PRIVILEGED).spec.task.container.ClearField("privileges")
-    state.service("shop-b_web").previous_spec.task.container.privileges.privileged = True
+    state.service("shop-b_web").previous.spec.task.container.privileges.privileged = True
     assert any("shop-b_web cannot be rolled back" in line for line in preview(state))
     assert state.convert() == {"shop-b"}
-    assert not any(service.HasField("previous_spec") for service in state.all(Service))
+    assert not any(service.HasField("previous") for service in state.all(Service))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -303,7 +303,7 @@ def test_a_large_state_takes_several_transactions(monkeypatch: pytest.MonkeyPatc
     for number in range(10):
         state.service(f"shop-{number}_web", env=["A=" + "a" * 10_000])
         service = state.service(f"infra{number}_agent", env=["A=" + "a" * 10_000], **PRIVILEGED)
-        service.previous_spec.CopyFrom(service.spec)
+        service.previous.spec.CopyFrom(service.spec)
         service.spec.task.force_update = service.first_open_version = 1
         state.find(Stack, name=f"infra{number}")[0].history.add().spec.services.append(service.spec)
     assert len(state.convert()) == 10

@@ -250,7 +250,7 @@ def test_every_entrance_agrees(playground: Playground, docker: DockerCli, api: A
         stored = stored_service(playground, name)
         remove(playground, api, name)
         if row.refusal:
-            is_stored = stored is not None and (entrance != "python update" or stored.HasField("previous_spec"))
+            is_stored = stored is not None and (entrance != "python update" or stored.HasField("previous"))
             if row.refusal not in refusal or is_stored:
                 outcomes[entrance] = refusal or "accepted"
         elif stored is None or refusal:

@@ -83,7 +83,7 @@ class Invariants:
             service = reader.get(Service, service_id)
             orders = (service.spec.update.order, service.spec.rollback.order) if service else ()
             start_first = UpdateOrder.UPDATE_ORDER_START_FIRST in orders or (service_id, slot) in moving
-            has_canary = service and (service.spec.HasField("canary") or service.previous_spec.HasField("canary"))
+            has_canary = service and (service.spec.HasField("canary") or service.previous.spec.HasField("canary"))
             if count > (2 if start_first and not partner_id else 1) * (2 if has_canary else 1):
                 self.broken.append(f"service {service_id}: {count} live tasks in slot {slot}")
 

@@ -143,7 +143,7 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
         falling = await cluster.counts_during(45)
         assert (falling == sorted(falling, reverse=True), falling[-1]) == (True, 1)
         assert (cluster.store.all(Stack), cluster.web.spec_version) == ([stack], version)
-        assert not cluster.web.HasField("previous_spec")
+        assert not cluster.web.HasField("previous")
         lines = [line for line in await story(cluster) if "scaled" in line or "updated" in line]
         assert len(lines) == len(rising) + len(falling) - 2
         assert lines[0].startswith("shop_web autoscaled: from 1 to 2: each replica ")

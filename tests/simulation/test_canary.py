@@ -439,7 +439,7 @@ def test_random_histories_end_at_a_canary_or_converge(seed: int) -> None:
                 assert awaits_promotion(web)
                 replicas, wanted = web.global_nodes or web.spec.mode.replicated.replicas, web.spec.canary.replicas
                 stable = replicas - wanted if wanted < replicas else replicas
-                expected = Counter({web.spec_version: min(wanted, replicas), web.previous_spec_version: stable})
+                expected = Counter({web.spec_version: min(wanted, replicas), web.previous.spec_version: stable})
                 assert Counter(task.spec_version for task in live(cluster)) == expected
                 last = await last_progress(client(cluster).services.wait("shop_web"))
                 assert last.awaiting_promotion == ["shop_web"]

@@ -159,7 +159,7 @@ async def test_members_come_and_go(cluster: PodCluster) -> None:
     await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop_vpn"))
     await asyncio.sleep(2)
     assert not any(agent.running() for agent in cluster.agents)
-    assert "shop_vpn, which was removed" in cluster.store.all(Service)[0].waits_for
+    assert "shop_vpn, which was removed" in cluster.store.all(Service)[0].wait.message
     await cluster.settle(vpn, app)
     await cluster.remove("shop")
     await cluster.converge()

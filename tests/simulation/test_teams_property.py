@@ -131,8 +131,8 @@ def check_state(store: StoreReader) -> None:
         assert team is not None
         if isinstance(item, Service):
             check_service(store, team, item.spec)
-            if item.HasField("previous_spec"):
-                check_service(store, team, item.previous_spec)
+            if item.HasField("previous"):
+                check_service(store, team, item.previous.spec)
         elif isinstance(item, Task) and not task_states.is_terminal(item):
             check_task(store, team, item.spec)
         elif isinstance(item, Volume):

@@ -21,6 +21,7 @@ from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_model.job_runs import active_run
 from orch_model.services.canary import awaits_promotion, has_canary, promotion_refusal
 from orch_model.services.modes import desired_tasks, is_scheduled
+from orch_model.services.revisions import is_waiting
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
@@ -218,7 +219,7 @@ async def _run_promote_stack(arguments: argparse.Namespace) -> int:
         if not canaries:
             why = "none of its services has a canary that awaits promotion"
             raise CliError(f"cannot promote stack {name}", why, f"`orch stack services {name}` shows their state")
-        dependants = [service for service in services if service.waits_for]
+        dependants = [service for service in services if is_waiting(service)]
         return await _promote(cluster, waiter, canaries, dependants, force=arguments.force)
 
 

@@ -12,6 +12,7 @@ from orch_model.job_runs import describe_schedule, is_between_runs
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job
+from orch_model.services.revisions import is_waiting
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, UPDATE_STATE_ROLLBACK_PAUSED
@@ -41,14 +42,14 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
     running = counted.running
     notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
     notes += ["idle"] if service.idle_since_unix_ms else []
-    notes = [f"{counted.up_to_date} canary"] if has_canary(service) and not service.waits_for else notes
+    notes = [f"{counted.up_to_date} canary"] if has_canary(service) and not is_waiting(service) else notes
     notes += [f"{counted.stopping} stopping"] if counted.stopping else []
     notes += [f"{counted.unreachable} unreachable"] if counted.unreachable else []
     notes += [_PAUSES[service.update_status.state]] if service.update_status.state in _PAUSES else []
     limit = service.spec.task.placement.max_replicas_per_node
     suffix = f" ({', '.join(notes)})" if notes else ""
     suffix += f" (max {limit} per node)" if limit else ""
-    suffix += f" ({service.waits_for})" if service.waits_for else ""
+    suffix += f" ({service.wait.message})" if is_waiting(service) else ""
     suffix += f" (faulted: {service.fault})" if service.fault else ""
     if is_between_runs(service):
         return f"{running}/0 ({describe_schedule(service)}){suffix}"

@@ -15,7 +15,7 @@ from orch_model.enums import enum_word
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
-from orch_model.services.canary import PROMOTION_WAIT, awaits_promotion, canary_count, has_canary, promotion_wait
+from orch_model.services.canary import awaits_promotion, canary_count, has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import (
     Slot,
@@ -28,13 +28,14 @@ from orch_model.services.modes import (
     slot_of,
 )
 from orch_model.services.releases import has_candidate
+from orch_model.services.revisions import is_waiting
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import WAIT_REASON_PROMOTION, Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
@@ -270,7 +271,7 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         running=running,
         restarts=sum(task.restart_count for task in current),
         verdict=verdict,
-        canaries=running if has_canary(service) and not service.waits_for else None,
+        canaries=running if has_canary(service) and not is_waiting(service) else None,
         reason=reason,
         failing_task=failing,
         endpoint=service.endpoint,
@@ -288,7 +289,7 @@ def _is_broken(task: Task, ended: list[Task]) -> bool:
 def _is_canary_settled(service: Service, live: list[Task], canaries: int, desired: int) -> bool:
     """Returns whether the canaries run. It does not wait for stable tasks that fail, which the update may fix."""
     wanted, are_additional = canary_count(service, desired)
-    stable = [task for task in live if task.spec_version == service.previous_spec_version]
+    stable = [task for task in live if task.spec_version == service.previous.spec_version]
     if any(task.status.state != TASK_STATE_RUNNING and not task.restart_count for task in stable):
         return False
     if is_global(service):  # paused nodes count as desired, but get no canary
@@ -307,7 +308,7 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     completed = sum(slot.state is SlotState.COMPLETED for slot in run)
     desired = desired_tasks(service)
     verdict = ServiceConvergence.WORKING
-    if service.waits_for:
+    if is_waiting(service):
         verdict = ServiceConvergence.WAITING
     elif active and all(is_unplaced(task) for task in active):
         verdict = ServiceConvergence.UNPLACED
@@ -348,7 +349,7 @@ def _verdict(
     state = service.update_status.state
     if state in _BY_UPDATE:
         return _BY_UPDATE[state]
-    if service.waits_for:
+    if is_waiting(service):
         return ServiceConvergence.WAITING
     missing = [task for task in live if task.status.state < TASK_STATE_RUNNING]
     is_updating = state == UpdateState.UPDATE_STATE_UPDATING
@@ -384,8 +385,8 @@ def _is_verified(task: Task) -> bool:
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:
     """Returns the most useful reason why a service has not converged, and the ID of the failed task, if any."""
-    if service.waits_for:
-        return service.waits_for, ""
+    if is_waiting(service):
+        return service.wait.message, ""
     if service.update_status.state in (
         UpdateState.UPDATE_STATE_PAUSED,
         UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
@@ -464,10 +465,10 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
                     other, verdict=ServiceConvergence.WORKING, reason="other services are waiting for it to complete"
                 )
     waiting = {name for name, progress in found.items() if progress.verdict is ServiceConvergence.WAITING}
-    awaited = set(map(promotion_wait, found))
     for name, progress in found.items():
         # The canary may belong to a service that this wait does not follow.
-        is_behind = name in waiting and progress.reason.startswith(PROMOTION_WAIT) and progress.reason not in awaited
+        wait = by_name.get(name, Service()).wait
+        is_behind = name in waiting and wait.reason == WAIT_REASON_PROMOTION and wait.service not in found
         if is_behind or (progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED):
             found[name] = replace(progress, verdict=ServiceConvergence.AWAITS_PROMOTION)
     promotion = ServiceConvergence.AWAITS_PROMOTION

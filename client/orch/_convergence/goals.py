@@ -18,8 +18,9 @@ from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
 from orch_model.services.moves import ARRIVING, QUEUED, describe, is_moving
+from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.slots import is_current
-from orch_model.services.task_counts import is_on_node, is_up_to_date
+from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.control_pb2 import PlannedMove
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Task
@@ -203,7 +204,7 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
 
 def _refills_slots(service: Service) -> bool:
     """Returns whether the orchestrator keeps a fixed number of the service's tasks running."""
-    return not (is_global(service) or is_job(service) or service.waits_for or service.pending_delete)
+    return not (is_global(service) or is_job(service) or is_waiting(service) or service.pending_delete)
 
 
 def _is_live(task: Task) -> bool:
@@ -211,7 +212,7 @@ def _is_live(task: Task) -> bool:
 
 
 def _as_current(task: Task, service: Service) -> Task:
-    if is_up_to_date(task, service):
+    if belongs_to(task, service):
         return task
     task = copy.deepcopy(task)
     task.spec.placement.CopyFrom(service.spec.task.placement)

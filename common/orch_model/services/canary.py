@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-
-PROMOTION_WAIT: Final = "waits for the canary of "
 
 
 def has_canary(service: Service) -> bool:
@@ -57,11 +53,6 @@ def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
     if wanted < replicas or exclusive_volume(spec) or (has_host_port and is_global(service)):
         return min(wanted, max(1, replicas - 1), replicas), False
     return replicas, True
-
-
-def promotion_wait(name: str) -> str:
-    """Returns the `waits_for` of the services that depend on one with canaries, directly or through others."""
-    return f"{PROMOTION_WAIT}{name} to be promoted"
 
 
 def next_steps(name: str) -> str:

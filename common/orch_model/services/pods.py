@@ -27,7 +27,7 @@ def partner_of(task: TaskSpec) -> str:
 
 def keeps_partner(service: Service) -> bool:
     """Returns whether the previous version of a service has the same partner, so that it can stand in for this one."""
-    return partner_of(service.spec.task) == partner_of(service.previous_spec.task)
+    return partner_of(service.spec.task) == partner_of(service.previous.spec.task)
 
 
 def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:

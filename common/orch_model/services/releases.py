@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from orch_model.services.modes import desired_tasks
+from orch_model.services.revisions import can_roll_back, has_fallback
 from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
     RELEASE_OUTCOME_MONITORED,
@@ -39,25 +39,15 @@ def is_paused_by_failure(service: Service) -> bool:
     return service.update_status.state in PAUSED and not service.update_status.paused_by
 
 
-def spec_has_run(service: Service) -> bool:
-    """Returns whether the current spec of a service has worked in all its slots."""
-    return service.has_run or (service.outcome == RELEASE_OUTCOME_MONITORED and desired_tasks(service) != 0)
-
-
-def can_roll_back(service: Service) -> bool:
-    """Returns whether a service has a previous spec that a rollback may restore."""
-    return service.HasField("previous_spec") and not service.previous_never_ran
-
-
 def compared_versions(service: Service) -> tuple[int, int]:
     """Returns the numbers of the candidate and of the stable version, as tasks and reports of requests have them."""
-    return service.spec_version, service.previous_spec_version
+    return service.spec_version, service.previous.spec_version
 
 
 def has_candidate(service: Service) -> bool:
     """Returns whether an unfinished update tries a new version in place of one that has run."""
     is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
-    return is_updating and can_roll_back(service) and not (service.has_run or service.pending_delete)
+    return is_updating and has_fallback(service) and not service.pending_delete
 
 
 def fails_requests(service: Service) -> bool:
@@ -83,7 +73,7 @@ def version_has_run(version: StackVersion) -> bool:
 
 def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[ServiceSpec]:
     """Yields the specs that a rollback of one of these services or stacks can restore."""
-    yield from (service.previous_spec for service in services if can_roll_back(service) and not service.pending_delete)
+    yield from (service.previous.spec for service in services if can_roll_back(service) and not service.pending_delete)
     for stack in stacks:
         for version in filter(version_has_run, () if stack.pending_delete else (stack.current, *stack.history)):
             yield from version.spec.services

@@ -6,6 +6,7 @@ from collections.abc import Collection, Container, Iterable
 
 from orch_model.services.job_completions import count_slots
 from orch_model.services.modes import is_job
+from orch_model.services.revisions import belongs_to
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_RUNNING
@@ -26,12 +27,6 @@ def is_stopping(task: Task) -> bool:
     return task.desired_state > TASK_STATE_RUNNING and is_on_node(task)
 
 
-def is_up_to_date(task: Task, service: Service) -> bool:
-    """Returns whether a task has the current spec of its service."""
-    # A new placement keeps the version. The orchestrator copies it to the tasks that may stay where they are.
-    return task.spec_version == service.spec_version and task.spec.placement == service.spec.task.placement
-
-
 def count_tasks(service: Service, tasks: Collection[Task], down: Container[str]) -> TaskCounts:
     """Counts all tasks of a service, given the IDs of the nodes that are down."""
     running = up_to_date = stopping = unreachable = 0
@@ -42,7 +37,7 @@ def count_tasks(service: Service, tasks: Collection[Task], down: Container[str])
         elif task.status.state == TASK_STATE_RUNNING:
             running += 1
             stopping += not should_run
-            up_to_date += should_run and is_up_to_date(task, service)
+            up_to_date += should_run and belongs_to(task, service)
     counts = TaskCounts(running=running, up_to_date=up_to_date, stopping=stopping, unreachable=unreachable)
     if is_job(service) and not service.fault:
         counts.job_slots.update({state.value: count for state, count in count_slots(service, tasks).items()})

@@ -13,6 +13,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Final
 
+from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import (
@@ -25,13 +26,14 @@ from orch_model.services.modes import (
     progress_deadline_ms,
     slot_of,
 )
-from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests
+from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests, has_candidate
+from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.slots import has_finished_its_work, is_current, is_unplaced, not_restarted
-from orch_model.services.task_counts import is_up_to_date
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Cause, ReleaseOutcome, Service, Task
+from orch_proto.types_pb2 import CANARY_STAGE_FORCED
 
 #: The restart conditions under which a task that exits with code 0 is done.
 MAY_COMPLETE: Final = (types.RESTART_CONDITION_NONE, types.RESTART_CONDITION_ON_FAILURE)
@@ -101,11 +103,19 @@ def start_trial_of_count(service: Service, now_ms: int) -> None:
         service.trial.figures.CopyFrom(figures)
 
 
+def is_judged_by_requests(service: Service) -> bool:
+    """Returns whether its answers to requests can still fail the candidate of a service."""
+    is_forced = service.update_status.canary == CANARY_STAGE_FORCED
+    return has_candidate(service) and routes_to_tasks(service.spec) and not is_forced
+
+
 def judge(evidence: Evidence) -> Verdict:
     """Returns the verdict on a service. A failure stands until the service works, or a new trial starts."""
     service = evidence.service
     desired = desired_tasks(service)
-    if is_scheduled(service):  # its runs have outcomes of their own
+    if is_scheduled(service) and not (
+        has_fallback(service) and is_waiting(service)
+    ):  # its runs have outcomes of their own
         return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
     if service.update_status.state in PAUSED:
         return Verdict(
@@ -113,7 +123,7 @@ def judge(evidence: Evidence) -> Verdict:
         )
     if fails_requests(service):  # healthy tasks do not disprove that
         return Verdict(objects.RELEASE_OUTCOME_FAILED, service.trial.cause)
-    if service.waits_for or desired is None:
+    if is_waiting(service) or desired is None:
         return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
     return _judge_slots(evidence, desired)
 
@@ -130,6 +140,8 @@ def _judge_slots(evidence: Evidence, desired: int) -> Verdict:
         if awaits_promotion(service) and not unproven:
             return Verdict(objects.RELEASE_OUTCOME_CANARY)
     elif proven >= desired:
+        if is_judged_by_requests(service):
+            return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
         return Verdict(objects.RELEASE_OUTCOME_MONITORED if is_rolling else objects.RELEASE_OUTCOME_SUCCEEDED)
     return _unproven_verdict(service, unproven)
@@ -147,7 +159,7 @@ def _unproven_verdict(service: Service, slots: Sequence[_Unproven]) -> Verdict:
         return Verdict(objects.RELEASE_OUTCOME_FAILED, worst.cause, worst.task_id, review_at_ms)
     if service.outcome == objects.RELEASE_OUTCOME_FAILED:
         return Verdict(service.outcome, service.trial.cause, service.trial.task_id, review_at_ms)
-    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and service.has_run
+    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
     if (has_worked or service.outcome == objects.RELEASE_OUTCOME_CANARY) and worst.cause != objects.CAUSE_RESTARTING:
         # Waking, autoscaling and drains start tasks too, but cast no doubt on the version.
         return Verdict(service.outcome, review_at_ms=review_at_ms)
@@ -183,9 +195,15 @@ def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
     if not _is_up(task):
         return False
     follows_crash = task.restart_count and task.meta.created_at_unix_ms > service.trial.since_unix_ms
-    if task.status.health.state == types.HEALTH_STATE_HEALTHY and not follows_crash:
+    if task.status.health.state == types.HEALTH_STATE_HEALTHY and not follows_crash and not _is_watched_longer(service):
         return True
     return now_ms >= task.running_since_unix_ms + monitor_period_ms(service)
+
+
+def _is_watched_longer(service: Service) -> bool:
+    """Returns whether the user has lengthened the monitor period of a candidate, so that health does not end it."""
+    is_lengthened = monitor_ms(effective_config(service)) > defaults.UPDATE_MONITOR_MS
+    return is_lengthened and not (is_stable(service) or has_canary(service))
 
 
 def last_exit(tasks: Iterable[Task]) -> Task | None:
@@ -209,7 +227,7 @@ def _service_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
     proven, unproven = 0, []
     for tasks in by_slot.values():
         live = [task for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING]
-        if findings := [_examine(task, tasks, evidence) for task in live if is_up_to_date(task, service)]:
+        if findings := [_examine(task, tasks, evidence) for task in live if belongs_to(task, service)]:
             # A slot has two such tasks while one moves to another node.
             if findings[0] and all(findings):
                 unproven.append(findings[0])

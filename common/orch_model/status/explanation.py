@@ -16,6 +16,7 @@ from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.pods import partner_of, replacement_reason
+from orch_model.services.revisions import is_waiting
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text
 from orch_model.status.problem import ClusterProblem, with_causes
@@ -199,8 +200,8 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
 
 
 def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Iterator[Step]:
-    if service.waits_for:
-        yield Step(0, WARNING, f"{service.spec.annotations.name} {service.waits_for}")
+    if is_waiting(service):
+        yield Step(0, WARNING, f"{service.spec.annotations.name} {service.wait.message}")
     if partner := partner_of(service.spec.task):
         yield Step(0, DETAIL, f"it runs one task beside each task of {partner}, whose network it shares")
     peers = (each.spec for each in snapshot.services.values() if each.stack_id == service.stack_id)

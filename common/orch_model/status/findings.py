@@ -11,7 +11,8 @@ from orch_model.bounds.kinds import as_cpus, as_size
 from orch_model.events import failure_text
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import can_roll_back, request_failure
+from orch_model.services.releases import request_failure
+from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types

@@ -16,6 +16,7 @@ from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import fails_requests
 from orch_model.services.restart import uptime_ms
+from orch_model.services.revisions import is_waiting
 from orch_model.services.runs import should_run
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.status import findings
@@ -46,7 +47,7 @@ def service_problems(
     checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *containers)]
     found = {check.name: check.problems() for check in checks}
     settled.update(check.service.id for check in checks if not found[check.name] and check.is_steady())
-    waiting = [check for check in checks if check.service.waits_for and not check.service.pending_delete]
+    waiting = [check for check in checks if is_waiting(check.service) and not check.service.pending_delete]
     dependants: dict[str, list[_Check]] = {}
     for check in waiting:
         for each in check.service.spec.depends_on:
@@ -111,8 +112,8 @@ class _Check:
     def is_steady(self) -> bool:
         """Returns whether nothing is under way that time alone could turn into a problem."""
         is_complete = is_job(self.service) or len(self._live) >= max(self._desired, is_global(self.service))
-        is_waiting = self._unsteady or self.service.waits_for or active_run(self.service)
-        return is_complete and len(self._running) == len(self._live) and not is_waiting
+        may_wait = self._unsteady or is_waiting(self.service) or active_run(self.service)
+        return is_complete and len(self._running) == len(self._live) and not may_wait
 
     def _problem(self, finding: Finding) -> ClusterProblem:
         kind: ProblemKind = "container" if is_standalone(self.service) else "service"
@@ -295,10 +296,10 @@ class _Check:
         service = self.service
         expected = max(self._desired, 1) if is_global(service) else self._desired
         partner = partner_of(service.spec.task)
-        if service.waits_for and partner and partner not in self._snapshot.service_names:
+        if is_waiting(service) and partner and partner not in self._snapshot.service_names:
             cause, advice = f"{partner} was removed", "Deploy both again, or remove this service."
-            return Finding("partner", "has lost its partner", cause, advice, since_unix_ms=service.waits_since_unix_ms)
-        if service.waits_for or is_job(service) or len(self._live) >= expected:
+            return Finding("partner", "has lost its partner", cause, advice, since_unix_ms=service.wait.since_unix_ms)
+        if is_waiting(service) or is_job(service) or len(self._live) >= expected:
             return None
         if is_global(service) and service.HasField("global_nodes") and not self._desired:
             return Finding(
@@ -330,7 +331,7 @@ class _Check:
         is_deployed_again = stack is not None and stack.current.deployed_at_unix_ms > status.started_at_unix_ms
         if is_deployed_again or self._now_ms - status.started_at_unix_ms >= defaults.STATUS_ROLLBACK_MS:
             return None
-        abandoned = (each for each in self._tasks if each.spec_version == service.previous_spec_version)
+        abandoned = (each for each in self._tasks if each.spec_version == service.previous.spec_version)
         failed = next((each for each in abandoned if each.status.state in _FAILURES), None)
         return findings.rolled_back(self._snapshot, service, failed)
 
@@ -347,14 +348,14 @@ class _Check:
         cause = next((problem for each in service.spec.depends_on for problem in found.get(each.service, ())), None)
         if cause is None and self._follows_canary():
             return None
-        if cause is None and self._now_ms - service.waits_since_unix_ms < defaults.STATUS_STARTING_MS:
+        if cause is None and self._now_ms - service.wait.since_unix_ms < defaults.STATUS_STARTING_MS:
             return None
         finding = Finding(
             "dependency",
             "is waiting for a dependency",
-            f"it {service.waits_for}",
+            f"it {service.wait.message}",
             "It starts by itself when the dependency is ready.",
-            since_unix_ms=service.waits_since_unix_ms,
+            since_unix_ms=service.wait.since_unix_ms,
         )
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))

@@ -18,9 +18,10 @@ from orch_model.services.canary import awaits_promotion, promotion_refusal
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
-from orch_model.services.releases import can_roll_back, version_has_run
+from orch_model.services.releases import version_has_run
+from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.runs import awaits_start, should_run
-from orch_model.services.task_counts import count_tasks, is_up_to_date
+from orch_model.services.task_counts import count_tasks
 from orch_model.status.explanation import task_note
 from orch_model.status.problems import Settled, find_problems
 from orch_model.status.snapshot import Snapshot
@@ -203,7 +204,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "update": "canary" if awaits_promotion(service) else state,
         "canaryFailure": promotion_refusal(service),
         "updateMessage": update.message,
-        "waitsFor": service.waits_for,
+        "waitsFor": service.wait.message,
         "schedule": describe_schedule(service) if is_scheduled(service) else "",
         "cron": describe_cron(service),
         "autoscale": f"{bounds.min_replicas} to {bounds.max_replicas} replicas" if bounds.max_replicas else "",
@@ -265,7 +266,7 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
         slot=task.slot,
         node=task.node_id,
         state=_task_state(task, down),
-        old=service is not None and not is_standalone(task) and not is_up_to_date(task, service),
+        old=service is not None and not is_standalone(task) and not belongs_to(task, service),
         tag=image_tag(task.spec.container.image),
         created=task.meta.created_at_unix_ms,
         started=container.started_at_unix_ms,

@@ -129,7 +129,7 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tu
     """Returns a service's hosts and paths, with those that an automatic rollback could restore, and its tasks."""
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
-        specs += [current.spec] if current.outcome == SUCCEEDED else [current.spec, current.previous_spec]
+        specs += [current.spec] if current.outcome == SUCCEEDED else [current.spec, current.previous.spec]
     tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
     return {(route.host, route.path) for each in specs for route in each.endpoint.routes}, tasks
 

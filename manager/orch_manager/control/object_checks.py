@@ -40,7 +40,16 @@ def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
         return False
     old, new = copy_of(old), copy_of(new)
     for service in (old, new):
-        for name in ("meta", "outcome", "trial", "has_run", "certificates", "idle_since_unix_ms", "autoscale"):
+        for name in (
+            "meta",
+            "outcome",
+            "trial",
+            "stable_revision",
+            "previous",
+            "certificates",
+            "idle_since_unix_ms",
+            "autoscale",
+        ):
             service.ClearField(name)
         if service.spec.HasField("autoscale") and service.spec.mode.replicated.replicas:
             service.spec.mode.replicated.replicas = 1

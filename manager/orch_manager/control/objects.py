@@ -40,13 +40,13 @@ from orch_manager.control.stacks.images import apply_pins, check_restorable, pin
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.control.stacks.specs import without_labels, without_tunables
-from orch_manager.control.stacks.versions import with_update_paused, with_update_running
 from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
-from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
+from orch_manager.releases.dependencies import start_waiting
+from orch_manager.releases.pauses import with_update_paused, with_update_running
 from orch_manager.releases.promotion import with_requested_promotion
 from orch_manager.state.containers import remove_container
 from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
@@ -158,7 +158,7 @@ class ObjectApi:
             check_name_is_free(transaction, spec, what)
             check_not_removed(transaction, spec, ServiceSpec(), what)
             admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(self._clock.unix_ms(), team))
-            item = Service(id=object_id, team=team, spec=spec, spec_version=1)
+            item = Service(id=object_id, team=team, spec=spec, spec_version=1, revision=1)
             start_waiting(item, self._clock.unix_ms())
         elif label == "config":
             item = kind(id=object_id, team=team, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())

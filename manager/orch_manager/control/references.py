@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_name_visible
 from orch_manager.control.nodes import removal_problem
 from orch_manager.control.stacks import pruning
-from orch_manager.control_loops.orchestrator.stable_version import is_held
 from orch_manager.state import task_states
 from orch_manager.state.objects import missing_references, used_ids
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_standalone
+from orch_model.services.releases import has_candidate
+from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import NotFound
@@ -37,8 +38,8 @@ def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
     """Yields the specs that tasks are created from, each with the name of its service."""
     for service in reader.all(Service):
         yield name_of(service), service.spec
-        if is_held(service):
-            yield name_of(service), service.previous_spec
+        if has_candidate(service) or (is_waiting(service) and has_fallback(service)):
+            yield name_of(service), service.previous.spec
 
 
 def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:

@@ -10,8 +10,9 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.control.object_checks import check_spec, check_version
 from orch_manager.control.references import check_not_removed
 from orch_manager.control.stacks.membership import StackMembership
-from orch_manager.control.stacks.versions import rollback_spec, with_new_spec, with_replicas
 from orch_manager.control_loops.orchestrator import jobs, schedules
+from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
+from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
 from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
 from orch_manager.state.pods import pod_services
@@ -20,11 +21,9 @@ from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_suspended
-from orch_model.services.releases import ROLLBACK_STATES
 from orch_proto.control_pb2 import ScaleServicesRequest, UpdateRequest
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
@@ -36,14 +35,7 @@ def restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what:
         spec = copy_spec(current.spec)
         spec.task.force_update += 1
         return spec
-    if not current.HasField("previous_spec"):
-        raise FailedPrecondition(what, "there is no previous specification to roll back to")
-    if current.update_status.state in ROLLBACK_STATES and not request.force:
-        reason = "it has been rolled back already, so another rollback would restore the abandoned version"
-        raise FailedPrecondition(what, reason, "deploy the version that you want")
-    if current.previous_never_ran:
-        raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
-    return rollback_spec(current)
+    return rollback_spec(current, what, force=request.force)
 
 
 def write_spec(
@@ -74,11 +66,7 @@ def write_spec(
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         schedules.start_run(edited, now_ms, "the job was restarted")
     if rollback and not is_job(service):
-        edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-        edited.update_status.started_at_unix_ms = now_ms
-        edited.update_status.message = "rollback requested"
-        edited.update_status.paused_by = ""
-        edited.waits_for = ""
+        note_requested_rollback(edited, now_ms)
     transaction.update(edited)
     if is_standalone(edited):
         update_tasks(transaction, edited)
@@ -101,7 +89,7 @@ def with_requested_run(transaction: Transaction, job: Service, author: str, now_
         raise FailedPrecondition(what, f"run {job.spec_version} has not ended", advice)
     admit_services(transaction, [ServiceWrite(copy_spec(job.spec), job)], what, RequestContext(now_ms, job.team))
     if not is_scheduled(job):
-        return jobs.with_new_run(job, now_ms)
+        return with_new_run(job, now_ms, accepts_stable=True)
     schedules.start_run(edited := copy_of(job), now_ms, f"{author} started it")
     return edited
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
-from orch_manager.control_loops.orchestrator.slots import effective_version
+from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import has_lost_its_copy
 from orch_manager.store.schema import copy_of
@@ -66,8 +66,8 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
         is_current = is_current_run(task, service) and service.spec.standalone_state == task_states.RUNNING
     else:
         # A paused update must not spread through the replacement.
-        is_current = task.spec_version == effective_version(service)[1] or service.update_status.state in PAUSED
-        is_current |= has_canary(service) and task.spec_version == service.previous_spec_version
+        is_current = task.spec_version == serving_service(service).spec_version or service.update_status.state in PAUSED
+        is_current |= has_canary(service) and task.spec_version == service.previous.spec_version
     context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
     return is_current and not eviction_reason(task, context)[0]
 

@@ -20,9 +20,9 @@ def takes_requests(service: Service | None) -> bool:
 
 def previous_ports(service: Service) -> dict[str, int]:
     """Returns, by route, the ports that the previous version's tasks listen on instead of the present ones."""
-    if service.previous_spec_version == service.spec_version:
+    if service.previous.spec_version == service.spec_version:
         return {}
-    before = {route_name(route): route.port for route in service.previous_spec.endpoint.routes if route.port}
+    before = {route_name(route): route.port for route in service.previous.spec.endpoint.routes if route.port}
     now = {route_name(route): route.port for route in service.spec.endpoint.routes if route.port}
     # A new route follows the others that have its port.
     moved = {port: before[name] for name, port in now.items() if name in before}

@@ -278,8 +278,8 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         yield DETAIL, "idle", f"no requests for {as_duration(after.idle_after_ms)}"
     elif old.idle_since_unix_ms and not new.idle_since_unix_ms:
         yield DETAIL, "woken", "" if by_user or before != after else "a request arrived"
-    if new.waits_for and new.waits_for != old.waits_for:
-        yield DETAIL, "waiting", new.waits_for
+    if new.wait.message and new.wait.message != old.wait.message:
+        yield DETAIL, "waiting", new.wait.message
     known = {status.host: status for status in old.certificates}
     for status in new.certificates:
         yield from _certificate_facts(known.get(status.host, CertificateStatus()), status, new.meta.updated_at_unix_ms)

@@ -44,7 +44,7 @@ def images_in_use(reader: StoreReader, request: WantedImagesRequest) -> WantedIm
 def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
     for service in reader.all(Service):
         yield from all_images(service.spec.task.container)
-        yield from all_images(service.previous_spec.task.container)
+        yield from all_images(service.previous.spec.task.container)
     for stack in reader.all(Stack):
         good, target = last_that_ran(stack), rollback_target(stack.current, stack.history)
         next_numbers = {version.number for version in (good, target) if version}

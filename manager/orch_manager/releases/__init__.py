@@ -1,1 +1,7 @@
-"""Judges the changes to services and stacks. docs/decisions/0096-one-judge.md has the rules."""
+"""The life of a release. docs/decisions/0097-revisions.md has the model.
+
+- `changes` takes a new spec, and `revisions` decides which revision is stable and which is the candidate.
+- `dependencies` holds a candidate back, and `slots` says which revision each slot gets meanwhile and afterwards.
+- `pauses`, `promotion` and `rollback` steer a rollout.
+- `judge`, `requests` and `stack_outcomes` store the verdict.
+"""

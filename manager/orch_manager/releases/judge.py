@@ -13,8 +13,9 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
-from orch_model.services.modes import desired_tasks, is_job, is_standalone
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.releases import fails_requests
+from orch_model.services.revisions import is_stable, is_waiting
 from orch_model.services.slots import is_unplaced
 from orch_model.services.verdict import Evidence, judge, start_trial
 from orch_proto import objects_pb2 as objects
@@ -25,7 +26,7 @@ def needs_verdict(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is on trial. A crash still counts while the rest of its stack's deploy is under way."""
     if is_standalone(service):
         return False
-    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and service.has_run
+    has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
     return not has_worked or is_on_trial(reader, service.stack_id)
 
 
@@ -42,7 +43,8 @@ def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[T
     if verdict.cause != service.trial.cause:
         edited.trial.cause, edited.trial.task_id = verdict.cause, verdict.task_id
     # A service without tasks succeeds, but that says nothing about its programs.
-    edited.has_run |= verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and desired_tasks(service) != 0
+    if verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and (is_scheduled(service) or desired_tasks(service) != 0):
+        edited.stable_revision = service.revision
     if not is_converted(cluster_of(transaction)):
         edited.ClearField("trial")  # the store would not keep it, so it would be written again and again
     if edited != service:
@@ -89,7 +91,7 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
 
 
 def _only_needs_time(reader: StoreReader, service: Service) -> bool:
-    if service.trial.cause or service.fault or service.waits_for or service.outcome == objects.RELEASE_OUTCOME_PAUSED:
+    if service.trial.cause or service.fault or is_waiting(service) or service.outcome == objects.RELEASE_OUTCOME_PAUSED:
         return False
     # A verdict does not say that a job, or an old task of an update, lacks a working node.
     awaited = [task for task in reader.find(Task, service_id=service.id) if task_states.should_run(task)]

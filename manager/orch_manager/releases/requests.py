@@ -1,6 +1,6 @@
 """Judges a candidate by its answers to requests, and promotes a canary that has done well.
 
-The counts stay in the leader's memory. Only a failure is stored, and the rolling update then takes the failure action.
+The counts stay in the leader's memory. Only a baseline and a failure are stored. The failure action then follows.
 "Requests are evidence" in docs/routes.md has the rules.
 """
 
@@ -24,9 +24,9 @@ from orch_model.compatibility import is_converted
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import has_canary
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
+from orch_model.services.verdict import is_judged_by_requests
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_FAILING_REQUESTS, NODE_STATE_DOWN, RequestFigures, Service, Task
-from orch_proto.types_pb2 import CANARY_STAGE_FORCED
 
 _MARGIN: Final = defaults.EVIDENCE_MARGIN_PERCENT / 100
 _RECENT_S: Final = defaults.EVIDENCE_RECENT_MS / 1000
@@ -43,10 +43,12 @@ class Comparison:
     candidate_before: Answers
     stable_before: Answers
     now_s: float
+    #: The stable version's answers according to an earlier leader.
+    stored_baseline: Answers | None = None
 
     def failure(self) -> RequestFigures | None:
         """Returns the figures that fail the candidate, if there are any."""
-        stable = self._baseline()
+        stable = self.baseline()
         if stable is None:
             return None
         for candidate in self._candidate_spans():
@@ -74,7 +76,7 @@ class Comparison:
         recent = self.candidate.since(self.now_s - _RECENT_S)
         return whole, recent if recent.requests < whole.requests else whole
 
-    def _baseline(self) -> Answers | None:
+    def baseline(self) -> Answers | None:
         """Returns the stable version's worst span that ends with its last answer, or None if it has too few answers.
 
         When a database fails, the stable version's good minutes before that must not count against the candidate.
@@ -82,7 +84,7 @@ class Comparison:
         starts = [self.stable_before, *(total for _, total in self.stable.periods)]
         spans = [self.stable.total.since(start) for start in starts]
         usable = [span for span in spans if span.requests >= defaults.EVIDENCE_STABLE_REQUESTS]
-        return max(usable, key=lambda span: (span.error_share, span.requests), default=None)
+        return max(usable, key=lambda span: (span.error_share, span.requests), default=self.stored_baseline)
 
 
 def _is_clearly_worse(candidate: Answers, stable: Answers) -> bool:
@@ -187,18 +189,25 @@ class RequestJudge:
             count = self._counts[service.id] = _Count(update, candidate.total, stable.total)
         if candidate.total == count.candidate_before:  # it may take minutes to start
             count.stable_before = stable.total
-        return Comparison(candidate, stable, count.candidate_before, count.stable_before, self._clock.monotonic_s())
+        stored = Answers(service.previous.requests, service.previous.errors) if service.previous.requests else None
+        return Comparison(
+            candidate, stable, count.candidate_before, count.stable_before, self._clock.monotonic_s(), stored
+        )
 
     def _judge(self, transaction: Transaction, service: Service) -> None:
         comparison = self._compare(service)
         if fails_requests(service) or not is_converted(cluster_of(transaction)):  # a failure could not be stored yet
             return
-        figures = comparison.failure()
+        figures, baseline = comparison.failure(), comparison.baseline()
         if figures is not None:
             edited = copy_of(service)
             edited.trial.cause, edited.trial.task_id = CAUSE_FAILING_REQUESTS, ""
             edited.trial.figures.CopyFrom(figures)
             transaction.stage(edited)
+        elif baseline is not None and comparison.stored_baseline is None:
+            edited = copy_of(service)
+            edited.previous.requests, edited.previous.errors = baseline.requests, baseline.errors
+            transaction.stage(edited)  # which queues it again
         elif _promotes_itself(service):
             self._promotions_ms[service.id] = self._promote_if_due(transaction, service, comparison)
 
@@ -214,9 +223,7 @@ class RequestJudge:
 
 
 def _is_judged(service: Service) -> bool:
-    if not has_candidate(service) or service.update_status.canary == CANARY_STAGE_FORCED:
-        return False
-    return routes_to_tasks(service.spec) or _promotes_itself(service)
+    return is_judged_by_requests(service) or (has_candidate(service) and _promotes_itself(service))
 
 
 def _promotes_itself(service: Service) -> bool:

@@ -7,11 +7,12 @@ from typing import BinaryIO
 from google.protobuf.message import DecodeError
 
 from orch_manager.store.errors import SnapshotUnreadable
+from orch_manager.store.old_services import from_old_form
 from orch_manager.store.schema import StoreObject, unwrap, wrap
 from orch_manager.store.tables import State, cluster_of
-from orch_model.compatibility import SCHEMA_VERSION, schema_of
+from orch_model.compatibility import SCHEMA_VERSION, is_converted, schema_of
 from orch_proto.defaults import TRANSACTION_BYTES
-from orch_proto.objects_pb2 import Object, StoreSnapshotHeader
+from orch_proto.objects_pb2 import Cluster, Object, Service, StoreSnapshotHeader
 
 _LENGTH = struct.Struct(">I")
 #: Neither an object nor the header's fragments can be larger than a transaction.
@@ -63,6 +64,8 @@ def read_snapshot(stream: BinaryIO) -> tuple[StoreSnapshotHeader, Sequence[Store
         raise SnapshotUnreadable(str(error)) from error
     if stream.read(1):
         raise SnapshotUnreadable(f"unexpected bytes follow its {header.object_count} objects")
+    if any(isinstance(item, Cluster) and not is_converted(item) for item in items):
+        items = [from_old_form(item) if isinstance(item, Service) else item for item in items]
     return header, items
 
 

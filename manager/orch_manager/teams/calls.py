@@ -152,7 +152,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
     cluster.former_teams[:] = sorted({*cluster.former_teams, name})
     transaction.update(cluster)
     for service in services:
-        if socket_access(service.previous_spec.task.container):  # It would now read the whole cluster.
+        if socket_access(service.previous.spec.task.container):  # It would now read the whole cluster.
             edited = transaction.edit(Service, service.id)
             change.warnings.append(drop_rollback_target(edited, [Excess("a Docker socket")]))
             transaction.update(edited)

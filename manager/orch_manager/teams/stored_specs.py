@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from orch_manager.admission.allowance import Allowance, Excess, describe_excesses, set_team_constraints
 from orch_manager.admission.quotas import requested_usage
+from orch_manager.releases.revisions import forget_previous
 from orch_manager.state import task_states
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
@@ -18,6 +19,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.services.releases import UNFINISHED
+from orch_model.services.revisions import is_waiting
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
 from orch_rpc.errors import FailedPrecondition
@@ -25,10 +27,8 @@ from orch_rpc.errors import FailedPrecondition
 
 def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
     """Returns the versions of a service that can get tasks. Until an update has finished, the previous one can."""
-    is_updating = service.update_status.state in UNFINISHED or service.waits_for
-    return (
-        (service.spec, service.previous_spec) if is_updating and service.HasField("previous_spec") else (service.spec,)
-    )
+    is_updating = service.update_status.state in UNFINISHED or is_waiting(service)
+    return (service.spec, service.previous.spec) if is_updating and service.HasField("previous") else (service.spec,)
 
 
 def open_tasks(reader: StoreReader, service: Service) -> list[Task]:
@@ -62,8 +62,7 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
 
 def drop_rollback_target(service: Service, excesses: list[Excess]) -> str:
     """Removes a service's previous version, in place, and returns the warning."""
-    service.ClearField("previous_spec")
-    service.previous_spec_version = 0
+    forget_previous(service)
     why = describe_excesses("its previous version", excesses)
     return f"service {name_of(service)} can no longer be rolled back: {why}"
 
@@ -105,7 +104,7 @@ def check_quota_during_updates(reader: StoreReader, team: Team, what: str) -> No
     if not updating or not team.HasField("memory_bytes"):
         return
     for service in updating:
-        service.spec.task.CopyFrom(service.previous_spec.task)
+        service.spec.task.CopyFrom(service.previous.spec.task)
     lacks_limit = any(lacks_memory_limit(team, service.spec.task) for service in updating)
     if lacks_limit or requested_usage(reader, services).memory_bytes > team.memory_bytes:
         why = "a previous version that can still run has no memory limit, or one that exceeds the quota"
@@ -119,9 +118,9 @@ def fit_service(transaction: Transaction, service: Service) -> list[str]:
     """
     edited, team, warnings = copy_of(service), team_of(transaction, service.team), []
     set_team_constraints(edited.spec.task, team)
-    if service.HasField("previous_spec"):
-        set_team_constraints(edited.previous_spec.task, team)
-        if service.team and (excesses := list(Allowance(transaction, service.team).excesses(service.previous_spec))):
+    if service.HasField("previous"):
+        set_team_constraints(edited.previous.spec.task, team)
+        if service.team and (excesses := list(Allowance(transaction, service.team).excesses(service.previous.spec))):
             warnings.append(drop_rollback_target(edited, excesses))
     if edited != service:
         transaction.update(edited)

@@ -64,7 +64,7 @@ def guest_names(reader: StoreReader, services: Iterable[Service]) -> dict[str, s
     """Returns the entries of `Network.formerly_shared_with` that keep services guests without a team, by network ID."""
     guests: dict[str, set[str]] = {}
     for service in services:
-        for task in (*active_templates(reader, service), service.previous_spec.task):
+        for task in (*active_templates(reader, service), service.previous.spec.task):
             for network in filter(None, (reader.get(Network, each.target) for each in task.networks)):
                 if is_guest(reader, service, network):
                     guests.setdefault(network.id, set()).add(name_of(reader.get(Stack, service.stack_id) or service))
@@ -82,8 +82,8 @@ def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named])
     ids, volumes = set[str](), set[str]()
     for member in (member for item in users for member in with_members(reader, item)):
         if isinstance(member, Service):
-            ids |= used_ids(member.spec) | used_ids(member.previous_spec)
-            for task in (*active_templates(reader, member), member.previous_spec.task):
+            ids |= used_ids(member.spec) | used_ids(member.previous.spec)
+            for task in (*active_templates(reader, member), member.previous.spec.task):
                 ids |= referenced_ids(task)
             volumes |= volume_patterns(reader, member)
     return [
@@ -115,7 +115,7 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Seque
             names.add(name_of(member))
             if isinstance(member, Service):
                 names |= volume_patterns(reader, member)
-                for task in (*active_templates(reader, member), member.previous_spec.task):
+                for task in (*active_templates(reader, member), member.previous.spec.task):
                     images.update(repository_of(source.image) for source in all_images(task.container))
     team.reserved_names[:] = _fewest_entries(team, names)
     team.reserved_images[:] = _fewest_entries(team, images)
@@ -134,7 +134,7 @@ def free_reserved_names(reader: StoreReader, team: Team, given: Sequence[Named])
 def volume_patterns(reader: StoreReader, service: Service) -> set[str]:
     """Returns the names of a service's volumes. One with a placeholder for a task or a node ends there, with "*"."""
     patterns = set()
-    for spec in (*active_templates(reader, service), service.previous_spec.task):
+    for spec in (*active_templates(reader, service), service.previous.spec.task):
         for source in _volume_sources(spec):
             named = _SERVICE_NAME.sub(name_of(service), source)
             patterns.add(re.sub(r"(?s)\{\{.*", "*", named))

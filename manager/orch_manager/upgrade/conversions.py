@@ -12,13 +12,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from orch_manager.releases.dependencies import UNCHECKED
 from orch_manager.state.logins import unconverted_logins
 from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
+from orch_manager.store.old_services import OLD_FIELDS
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.grants import drop_grants
 from orch_manager.upgrade.teams import convert_prefixes
 from orch_model.compatibility import SCHEMA_VERSION, schema_of
+from orch_model.services.modes import is_scheduled
+from orch_model.services.revisions import is_waiting
 from orch_proto.objects_pb2 import Cluster, Secret, Service, VolumeCopy
 
 Conversion = Callable[[Transaction], None]
@@ -53,6 +57,19 @@ def _note_who_paused(transaction: Transaction) -> None:
             transaction.update(edited)
 
 
+def _drop_old_service_fields(transaction: Transaction) -> None:
+    """Ends what `store.old_services` does. The store allows this only after the change of the schema version."""
+    for service in transaction.all(Service):
+        edited = transaction.edit(Service, service.id)
+        for name in OLD_FIELDS:
+            edited.ClearField(name)
+        if is_waiting(service):  # 0.1.0 stored no reason
+            edited.wait.message = UNCHECKED
+            edited.wait.accepts_stable = is_scheduled(service)
+        if edited != service:
+            transaction.update(edited)
+
+
 #: For each schema version, the conversions that lead to it from the version before, in order.
 CONVERSIONS: Final[Mapping[int, Sequence[Conversion]]] = {
     2: (convert_logins, _keep_superseded_copies, convert_prefixes, _note_who_paused),
@@ -69,3 +86,4 @@ def convert(transaction: Transaction) -> None:
         cluster = transaction.edit(Cluster, cluster_of(transaction).id)
         cluster.schema_version = version
         transaction.update(cluster)
+        _drop_old_service_fields(transaction)

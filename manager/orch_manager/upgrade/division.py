@@ -214,7 +214,7 @@ class Division:
             related += pod_services(self._draft, item)
             related += [each for need in item.spec.depends_on for each in self._draft.find(Service, name=need.service)]
             used = used_ids(item.spec).union(*map(referenced_ids, active_templates(self._draft, item)))
-            used |= used_ids(item.previous_spec) | self._volume_creators(item)
+            used |= used_ids(item.previous.spec) | self._volume_creators(item)
             volumes = volume_patterns(self._draft, item)
             if patterns := [name for name in volumes if name.endswith("*")]:
                 related += [each for each in self._draft.all(Volume) if is_reserved(name_of(each), patterns)]
@@ -241,7 +241,7 @@ def _protected(reader: StoreReader) -> list[Service]:
 def _privileges(reader: StoreReader, service: Service) -> set[str]:
     templates = active_templates(reader, service)
     if service.outcome == RELEASE_OUTCOME_FAILED:  # The next update would roll back to the previous version.
-        templates.append(service.previous_spec.task)
+        templates.append(service.previous.spec.task)
     return {
         rule_for(privilege)
         for task in templates

@@ -47,5 +47,5 @@ def _templates(item: Service | Task | Stack) -> list[TaskSpec]:
     if isinstance(item, Task):
         return [item.spec]
     if isinstance(item, Service):
-        return [item.spec.task, item.previous_spec.task]
+        return [item.spec.task, item.previous.spec.task]
     return [service.task for version in (item.current, *item.history) for service in version.spec.services]

@@ -42,7 +42,7 @@ def preview(before: StoreReader) -> Iterator[str]:
         yield f"cluster no longer allows deployers {', '.join(policy.allow)}: use orch team set --allow"
     for service in before.all(Service):
         converted = after.get(Service, service.id) or service
-        if service.HasField("previous_spec") and not converted.HasField("previous_spec"):
+        if service.HasField("previous") and not converted.HasField("previous"):
             yield f"service {name_of(service)} cannot be rolled back: its previous version exceeds its team's allowance"
     for finding in upgrade_findings(after):
         yield f"{finding.subject} {finding.summary}"

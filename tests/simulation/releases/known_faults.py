@@ -49,8 +49,6 @@ FALSE_HISTORY = "verdicts_agree: a version that cannot work is recorded as succe
 NO_DATA = "data_stays: a task started without the data"
 
 FAULTS = [
-    Fault("waiting-service-gets-no-tasks", [DOWN], lambda s: _awaits_migration(s) and s.just_did(ops.FallAsleep)),
-    Fault("canary-stops-scheduled-job", [NO_RUN], lambda s: s.shape.canary and len(s.world.versions) > 1),
     Fault(
         "rollback-waits-for-old-migration",
         [NOT_RESTORED, "rollback_restores: the earlier migration ran again"],
@@ -65,44 +63,7 @@ FAULTS = [
     Fault(
         "sidecar-bypasses-canary", ["goes_as_far_as_asked: the sidecar has passed the canary"], lambda s: s.shape.pod
     ),
-    Fault(
-        "global-service-without-a-node-succeeds",
-        [DOWN, FALSE_SUCCESS, FALSE_HISTORY],
-        lambda s: s.shape.replicas == "global" and _just_deployed(s, "unplaceable"),
-    ),
     Fault("service-rollback-splits-pod", ["rollback_restores: the sidecar has not returned"], lambda s: s.shape.pod),
-    Fault(
-        "unplaceable-pod-stops-serving",
-        [DOWN],
-        lambda s: (
-            s.shape.pod
-            and _just_deployed(s, "unplaceable")
-            and (s.shape.order == "stop-first" or len(s.before.good_sites) > min(s.counts))
-        ),
-    ),
-    Fault(
-        "new-service-is-not-monitored",
-        [FALSE_SUCCESS, FALSE_HISTORY],
-        lambda s: (
-            s.shape.health_check and _just_deployed(s, "crashes late") and (_changed(s, "name") or not s.before.history)
-        ),
-    ),
-    Fault("waiting-service-stops-scheduled-job", [NO_RUN], _awaits_migration),
-    Fault(
-        "idle-service-wakes-as-the-candidate",
-        [DOWN],
-        lambda s: s.just_did(ops.FallAsleep) and s.last.file.program != "good",
-    ),
-    Fault(
-        "unplaceable-candidate-stops-healing",
-        [DOWN],
-        lambda s: s.last.file.program == "unplaceable" and s.just_did(ops.LoseNode, ops.Drain),
-    ),
-    Fault(
-        "new-leader-accepts-failing-requests",
-        [DOWN],
-        lambda s: _just_deployed(s, "answers 500") and s.just_did(ops.ChangeLeader),
-    ),
     # Volumes, and requests that fail outside a release.
     Fault("all-requests-fail-all-is-well", [REQUESTS_FAIL], lambda s: not s.now.good_sites),
     Fault("scaling-splits-volume", [NO_DATA], lambda s: not s.shape.autoscale and max(s.counts) > 1),

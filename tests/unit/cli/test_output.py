@@ -202,7 +202,7 @@ def test_a_service_says_why_its_update_stands_still() -> None:
     service.spec.mode.replicated.replicas = 2
     service.update_status.state = UpdateState.UPDATE_STATE_PAUSED
     assert replicas_text(service, TaskCounts()) == "0/2 (update paused)"
-    service.waits_for = "waits for db to start"
+    service.wait.message = "waits for db to start"
     assert service_document(service, {})["UpdateStatus"]["Message"] == "waits for db to start"
 
 

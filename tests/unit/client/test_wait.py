@@ -116,13 +116,13 @@ def test_a_long_or_routed_monitor_period_is_waited_out(*, is_routed: bool) -> No
     web.update_status.state = types.UPDATE_STATE_UPDATING
     if is_routed:
         web.spec.endpoint.routes.add(host="shop.localhost", port=80)
-        web.previous_spec.SetInParent()
+        web.revision, web.stable_revision = 2, 1
     else:
         web.spec.update.monitor_ms = 20_000
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
     assert stack.status(10) is None
     web.update_status.state = types.UPDATE_STATE_COMPLETED
-    assert stack.status(20) == 0
+    assert stack.status(30) == 0
 
 
 @pytest.mark.parametrize(("code", "words"), [(1, "failed 2 times in a row: exit 1"), (0, "keeps exiting with code 0")])

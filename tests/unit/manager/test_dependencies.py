@@ -7,13 +7,14 @@ from collections.abc import Iterable
 import pytest
 
 from orch_manager.control.stacks.specs import in_dependency_order
-from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.control_loops.orchestrator import rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext
-from orch_manager.control_loops.orchestrator.dependencies import Readiness, restarts_with, start_waiting, waiting_reason
+from orch_manager.releases.changes import with_new_spec
+from orch_manager.releases.dependencies import Readiness, ServiceLookup, obstacle, restarts_with, start_waiting
+from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
 from orch_model.services.modes import slot_of
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Service, Task, Wait
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Dependency, DependencyCondition, RestartCondition, UpdateState
 
@@ -48,9 +49,14 @@ def found(dependency: Service, tasks: Iterable[Task]) -> tuple[Service, Readines
     return dependency, readiness
 
 
+def waiting_reason(waiting: Service, find: ServiceLookup) -> str:
+    return (obstacle(waiting, find) or Wait()).message
+
+
 def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, waits_for: str = "") -> str:
     db = service("db", replicas)
-    db.waits_for = waits_for
+    if waits_for:
+        db.wait.message = waits_for
     return waiting_reason(service("web", 1, dependency), lambda name: found(db, tasks) if name == "db" else None)
 
 
@@ -147,7 +153,7 @@ def test_waiting_service_only_replaces_tasks() -> None:
     """A waiting service gets no additional tasks, but its existing tasks are still replaced."""
     waiting = service("web", 2, on(HEALTHY))
     start_waiting(waiting, 1)
-    assert waiting.waits_for
+    assert waiting.wait.message
     assert not slots.decide(ServiceContext(waiting, [], {}, 0)).actions
     failed = task(1, task_states.FAILED, version=1)
     created = [
@@ -156,7 +162,7 @@ def test_waiting_service_only_replaces_tasks() -> None:
         if isinstance(action, Create)
     ]
     assert [item.slot for item in created] == [1]
-    waiting.waits_for = ""
+    waiting.ClearField("wait")
     assert len(slots.decide(ServiceContext(waiting, [], {}, 0)).actions) == 2
 
 
@@ -167,8 +173,8 @@ def test_previous_version_applies_while_waiting() -> None:
     changed.CopyFrom(current.spec)
     changed.task.container.image = "web:2"
     waiting = with_new_spec(current, changed, 1)
-    assert waiting.waits_for
-    assert slots.effective_version(waiting) == (current.spec, current.spec_version)
+    assert waiting.wait.message
+    assert serving_service(waiting).spec == current.spec
     initial_tasks = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
     created = [
         action
@@ -177,7 +183,7 @@ def test_previous_version_applies_while_waiting() -> None:
     ]
     assert [(item.slot, item.desired_state) for item in created] == [(2, task_states.READY)]
     back = with_new_spec(waiting, current.spec, 2)
-    assert not back.waits_for, "the desired version is running"
+    assert not back.wait.message, "the desired version is running"
 
 
 def test_a_new_version_waits_and_a_scale_does_not() -> None:
@@ -188,8 +194,8 @@ def test_a_new_version_waits_and_a_scale_does_not() -> None:
         spec.CopyFrom(current.spec)
     scaled.mode.replicated.replicas = 3
     changed.task.container.image = "web:2"
-    assert with_new_spec(current, scaled, 0).waits_for == ""
-    assert with_new_spec(current, changed, 0).waits_for != ""
+    assert with_new_spec(current, scaled, 0).wait.message == ""
+    assert with_new_spec(current, changed, 0).wait.message != ""
 
 
 def test_update_of_one_shot_service_completes() -> None:

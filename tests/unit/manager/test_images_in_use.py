@@ -29,7 +29,7 @@ def cluster() -> PendingState:
     reader = PendingState(State())
     web = Service(id="web")
     web.spec.task.container.image, web.spec.task.container.image_digest = "web:1", digest(2)
-    web.previous_spec.task.container.image, web.previous_spec.task.container.image_digest = "web:1", digest(1)
+    web.previous.spec.task.container.image, web.previous.spec.task.container.image_digest = "web:1", digest(1)
     reader.set(Service, web.id, web)
     cache = Service(id="cache")
     cache.spec.task.container.image = "redis"

@@ -12,7 +12,17 @@ from orch_manager.state.queries import redacted
 from orch_manager.state.volume_options import restore_passwords
 from orch_model.access import privileges
 from orch_model.access.confinement import escalations
-from orch_proto.objects_pb2 import NODE_STATE_READY, Node, NodeStatus, Service, Stack, StackVersion, Task, Volume
+from orch_proto.objects_pb2 import (
+    NODE_STATE_READY,
+    Node,
+    NodeStatus,
+    Revision,
+    Service,
+    Stack,
+    StackVersion,
+    Task,
+    Volume,
+)
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.errors import InvalidArgument
@@ -69,7 +79,7 @@ def test_passwords_are_never_shown(secret: str) -> None:
     spec, volume = mounting(**options), VolumeSpec(driver_options=options)
     version = StackVersion(spec=StackSpec(services=[spec], volumes=[volume]))
     stack = Stack(current=version, history=[version])
-    for item in (Service(spec=spec, previous_spec=spec), Task(spec=spec.task), Volume(spec=volume), stack):
+    for item in (Service(spec=spec, previous=Revision(spec=spec)), Task(spec=spec.task), Volume(spec=volume), stack):
         assert "s3cret" not in str(redacted(item))
         assert "vers=3" in str(redacted(item))
         assert "s3cret" in str(item)

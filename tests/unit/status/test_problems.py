@@ -19,7 +19,7 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent
-from orch_proto.objects_pb2 import Service, Stack, Task
+from orch_proto.objects_pb2 import Service, Stack, Task, Wait
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_MANAGER
 from orch_proto.version import VERSION
 from unit.status.snapshots import MINUTE, NOW, healthy, only
@@ -291,7 +291,7 @@ def _waiting_chain(length: int) -> Snapshot:
     snapshot = restarting(types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED)
     services = dict(snapshot.services)
     for number in range(length):
-        service = services[f"d{number}"] = Service(id=f"d{number}", waits_for="waits", waits_since_unix_ms=NOW)
+        service = services[f"d{number}"] = Service(id=f"d{number}", wait=Wait(message="waits", since_unix_ms=NOW))
         service.spec.annotations.name = service.id
         service.spec.depends_on.add(service=f"d{number - 1}" if number else "web")
     return replace(snapshot, services=services)

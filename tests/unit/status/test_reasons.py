@@ -61,7 +61,7 @@ def test_a_sharer_that_stops_with_its_partner_says_so() -> None:
 def test_a_sharer_without_its_partner_is_a_problem_at_once() -> None:
     """Waiting does not bring the partner back."""
     side = _service("side", "web")
-    side.waits_for, side.waits_since_unix_ms = "waits for its partner web, which was removed", 1
+    side.wait.message, side.wait.since_unix_ms = "waits for its partner web, which was removed", 1
     assert [each.summary for each in find_problems(_snapshot(side)) if each.name == "side"] == [
         "has lost its partner (0 of 1 replica running)"
     ]

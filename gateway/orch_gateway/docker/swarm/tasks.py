@@ -16,7 +16,8 @@ from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS
 from orch_gateway.docker.swarm.services import find_service
 from orch_gateway.mirror import MirroredState
 from orch_model.services.modes import is_job, slot_of
-from orch_model.services.task_counts import is_on_node, is_stopping, is_up_to_date
+from orch_model.services.revisions import belongs_to
+from orch_model.services.task_counts import is_on_node, is_stopping
 from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TASK_STATE_REMOVE, TASK_STATE_RUNNING, TaskState
@@ -73,7 +74,7 @@ def _awaited(state: MirroredState, service: Service, filters: Filters) -> Iterat
     for task, text in _listed(state, service, filters):
         if task.id in surplus:
             yield task, json.dumps({**json.loads(text), "DesiredState": "running"})
-        elif is_up_to_date(task, service) and not (
+        elif belongs_to(task, service) and not (
             slot_of(task) in shared and task.status.state == task.desired_state == TASK_STATE_RUNNING
         ):
             yield task, text

@@ -24,12 +24,13 @@ from orch_manager.control.stacks.parts import Deployment, StackParts
 from orch_manager.control.stacks.route_ports import set_route_ports
 from orch_manager.control.stacks.snapshots import snapshot
 from orch_manager.control.stacks.specs import in_dependency_order
-from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
 from orch_manager.control.stacks.volume_warnings import two_writers
 from orch_manager.control_loops.orchestrator import jobs
-from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.slots import Slots
+from orch_manager.releases.changes import with_new_run, with_new_spec
+from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.judge import retry_if_unwell
+from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.routes import note_last_route
@@ -42,6 +43,7 @@ from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import is_paused_by_failure
+from orch_model.services.revisions import is_waiting
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
@@ -233,13 +235,18 @@ class DeploymentPlanner:
             spec.task.force_update = current.spec.task.force_update + restarts
         if current is None:
             new = Service(
-                id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id, team=self._team
+                id=self._ids.new(),
+                spec=spec,
+                spec_version=1,
+                revision=1,
+                stack_id=self._result.stack_id,
+                team=self._team,
             )
             start_waiting(new, self._now_ms)
             self._result.creates.append(new)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
         elif current.spec == spec and self._needs_new_run(current):
-            edited = jobs.with_new_run(current, self._now_ms)
+            edited = with_new_run(current, self._now_ms)
             self._resumed.append(edited)
             change = FieldChange(
                 path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
@@ -257,7 +264,7 @@ class DeploymentPlanner:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec:
             restarted = copy_of(current)
-            if current.waits_for:
+            if is_waiting(current):
                 # Restart the wait, because this deploy may have changed the dependencies.
                 start_waiting(restarted, self._now_ms)
             self._review(restarted)

@@ -35,7 +35,7 @@ _MOST_LEAVING: Final = 100
 def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> ServiceContext:
     """Returns the orchestrator's view of a service once its dependencies are ready."""
     ready = copy_of(service)
-    ready.waits_for = ""
+    ready.ClearField("wait")
     return ServiceContext(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
 
 

@@ -209,7 +209,7 @@ def _users(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -
     """Returns the ID of a service or task that needs each of these networks, secrets and configs, if there is one."""
     users: dict[str, str] = {}
     for service in transaction.all(Service):
-        previous = tolerate(service, used_ids, service.previous_spec) or set()
+        previous = tolerate(service, used_ids, service.previous.spec) or set()
         needed = previous if service.update_status.state in UNFINISHED else previous & for_rollback
         users |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)
     for task in _unfinished(transaction):

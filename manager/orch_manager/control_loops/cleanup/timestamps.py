@@ -29,7 +29,7 @@ _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
     Node: ("status.since_unix_ms",),
     Service: (
         "meta.created_at_unix_ms",
-        "waits_since_unix_ms",
+        "wait.since_unix_ms",
         "trial.since_unix_ms",
         "trial.excused_until_unix_ms",
         "unrouted_at_unix_ms",

@@ -10,6 +10,7 @@ from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.control_loops.orchestrator.autoscale_rule import WINDOW_S, Decision, Sample, decide
+from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
 from orch_manager.state.routes import ingress_nodes
@@ -87,7 +88,7 @@ class Autoscaler:
                 load, gap = rates[service.id] / target, "" if is_counted else _UNREPORTED
             else:
                 load, gap = self._cpu_load(service, tasks, since_s, transaction.now_unix_ms)
-            sample = Sample(now_s, load, _doubt(service, tasks) or gap)
+            sample = Sample(now_s, load, _doubt(serving_service(service), tasks) or gap)
             decision = self._last[service.id] = decide(service.spec, sample, self._last[service.id])
             if transaction.has_room():
                 _write(transaction, service, decision, now_s)

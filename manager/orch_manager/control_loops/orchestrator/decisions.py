@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, slot_of
@@ -22,7 +22,7 @@ class Create:
     not_before_ms: int = 0
     restart_count: int = 0
     stop_first_reason: str = ""
-    #: The task gets the service's previous spec instead of its current one.
+    #: The task gets the service's previous revision instead of its latest one.
     is_stable: bool = False
     #: The move that the task completes, which decides its node.
     move: TaskMove | None = None
@@ -95,6 +95,11 @@ class Decisions:
     def wake_at(self, at_ms: int) -> None:
         """Requests another reconciliation no later than `at_ms`."""
         self.wake_ms = at_ms if self.wake_ms is None else min(self.wake_ms, at_ms)
+
+    def for_stable_revision(self) -> Decisions:
+        """Returns the same decisions, whose new tasks get the previous revision."""
+        actions = [replace(action, is_stable=True) if isinstance(action, Create) else action for action in self.actions]
+        return Decisions(actions, self.wake_ms)
 
 
 @dataclass(frozen=True, slots=True)

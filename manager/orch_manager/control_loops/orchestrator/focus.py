@@ -21,6 +21,7 @@ from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import desired_replicas, is_eligible
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
+from orch_manager.releases.slots import is_held, monitored_until_ms
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState, current_run
@@ -28,6 +29,7 @@ from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_
 from orch_model.services.moves import is_moving
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
+from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.verdict import has_lasted
 from orch_proto.objects_pb2 import Service, Task
 
@@ -39,13 +41,15 @@ _BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", 
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service's slots are independent of each other."""
-    return not (service.waits_for or is_standalone(service) or is_scheduled(service) or partner_of(service.spec.task))
+    if is_waiting(service) or stable_version.changes_nodes(service):
+        return False
+    return not (is_standalone(service) or is_scheduled(service) or partner_of(service.spec.task))
 
 
 def keeps_focus(old: Service, new: Service) -> bool:
     """Returns whether the slots that were at rest before a change to their service still are."""
     is_same = all(getattr(old, name) == getattr(new, name) for name in _BASIS)
-    return is_same and bool(old.waits_for) == bool(new.waits_for)
+    return is_same and is_waiting(old) == is_waiting(new)
 
 
 class Focus:
@@ -71,31 +75,47 @@ class Focus:
 
     def narrow(self, context: ServiceContext, tasks_of: Callable[[Slot], Sequence[Task]]) -> ServiceContext | None:
         """Adds the tasks that matter to a context without any. Returns None if the decisions need all tasks."""
-        service, config = context.service, effective_config(context.service)
-        is_rolling = service.update_status.state in ROLLING
+        service = context.service
+        file = self._file_job_slot if is_job(service) else self._file_slot
         changed, self._changed = self._changed, set()
-        sort = self._sort_job if is_job(service) else self._sort
-        shown = {slot: tasks for slot in changed if sort(slot, tasks := tasks_of(slot), context)}
+        shown: dict[Slot, Sequence[Task]] = {}
+        for slot in changed:
+            tasks = tasks_of(slot)
+            file(slot, tasks, context)
+            if slot in self._changed:
+                shown[slot] = tasks
         if is_job(service):
             shown.update({slot: tasks_of(slot) for slot in islice(self._troubled, 1)})
             narrowed = self._with(context, shown, done=len(self._done) - len(self._done.intersection(shown)))
             return replace(narrowed, resting_active=len(self._queued) - len(self._queued.intersection(shown)))
-        limit = len(shown) + _QUEUED_SHOWN + (service.spec.canary.replicas if has_canary(service) else 0)
-        limit += rolling_update.batch_size(config, outdated=len(self._queued), in_flight=0) if is_rolling else 0
-        for slot in sorted(self._queued):
-            tasks = tasks_of(slot)
-            if not (is_rolling or _is_held(service)) and has_lasted(_live(tasks)[0], service, context.now_ms):
-                self._queued.remove(slot)
-                self._done.add(slot)
-                continue
-            shown[slot] = tasks
-            if len(shown) == limit:
-                break
+        shown.update(self._first_queued(context, tasks_of))
         shown.update({slot: tasks_of(slot) for slot in islice(self._done, 1)})
         narrowed = self._with(context, shown, done=max(0, len(self._done) - 1))
         if has_canary(service):
             narrowed = replace(narrowed, resting_done=len(narrowed.resting))
         return narrowed if self._is_enough(service, narrowed.tasks, len(narrowed.resting)) else None
+
+    def _first_queued(
+        self, context: ServiceContext, tasks_of: Callable[[Slot], Sequence[Task]]
+    ) -> dict[Slot, Sequence[Task]]:
+        """Returns the queued slots that the next decision may choose. On the way, it files those that have lasted."""
+        service, limit = context.service, _QUEUED_SHOWN
+        if has_canary(service):
+            limit += service.spec.canary.replicas
+        if service.update_status.state in ROLLING:
+            limit += rolling_update.batch_size(effective_config(service), outdated=len(self._queued), in_flight=0)
+        only_needs_time = service.update_status.state not in UNFINISHED
+        first: dict[Slot, Sequence[Task]] = {}
+        for slot in sorted(self._queued):
+            tasks = tasks_of(slot)
+            if only_needs_time and has_lasted(_live(tasks)[0], service, context.now_ms):
+                self._queued.remove(slot)
+                self._done.add(slot)
+                continue
+            first[slot] = tasks
+            if len(first) == limit:
+                break
+        return first
 
     def _with(self, context: ServiceContext, shown: dict[Slot, Sequence[Task]], *, done: int) -> ServiceContext:
         tasks, nodes = [task for slot in sorted(shown) for task in shown[slot]], context.nodes
@@ -115,7 +135,7 @@ class Focus:
         if is_misplaced and service.spec.task.placement.max_replicas_per_node:
             return False  # so does a new limit on the replicas per node
         if has_canary(service):  # additional canaries split the service in two
-            return stable_version.is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
+            return is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in UNFINISHED:
             return bool(self._queued) or state in PAUSED  # otherwise the update may be complete
         if is_misplaced or any(
@@ -124,49 +144,51 @@ class Focus:
             return False
         return bool(self._done) or not (self._changed or state)  # it may matter whether any queued slot serves
 
-    def _sort(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> bool:
-        """Files a slot that has changed. Returns whether it is not at rest. One that does not count is forgotten."""
+    def _file_slot(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> None:
+        """Puts a slot that has changed into its group. One that no longer counts is forgotten."""
         live, is_node = _live(tasks), isinstance(slot, str)
-        if is_node and not ((node := context.nodes.get(str(slot))) and is_eligible(context.service, node)):
-            group = self._changed if live else set()
+        if is_node and not _is_eligible_node(slot, context):
+            if live:
+                self._changed.add(slot)
         elif len(live) == 1 and _can_rest(live[0], context):
-            group = self._group_of(live[0], tasks, context)
-        else:
-            group = self._changed if is_node or (tasks and not _is_given_up(tasks, context.service)) else set()
-        group.add(slot)
-        return group is self._changed
+            self._group_of(live[0], tasks, context).add(slot)
+        elif is_node or (tasks and not _is_given_up(tasks, context.service)):
+            self._changed.add(slot)
 
-    def _sort_job(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> bool:
+    def _file_job_slot(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> None:
         """Does the same for a job. A slot with nothing but stopped tasks of earlier runs is as good as empty."""
         service, live = context.service, _live(tasks)
-        run, group = current_run(service, tasks).get(slot), self._changed
+        run = current_run(service, tasks).get(slot)
         if isinstance(slot, int) and slot > service.spec.mode.replicated_job.total_completions:
-            group = self._changed if tasks else set()
+            if tasks:
+                self._changed.add(slot)
         elif run is None:
-            is_due = (node := context.nodes.get(str(slot))) and is_eligible(service, node)
-            group = self._changed if is_due or live or not all(map(task_states.is_stopped, tasks)) else set()
-        elif run.state is SlotState.ACTIVE:
-            group = self._queued if len(live) == 1 and _can_rest(run.task, context) else self._changed
-        elif run.state is not SlotState.RETRY and not live:
-            group = self._done if run.state is SlotState.COMPLETED else self._troubled
-        group.add(slot)
-        if run and run.task.restart_count > 1 and group is not self._changed:
+            if _is_eligible_node(slot, context) or live or not all(map(task_states.is_stopped, tasks)):
+                self._changed.add(slot)
+        elif run.state is SlotState.ACTIVE and len(live) == 1 and _can_rest(run.task, context):
+            self._queued.add(slot)
+        elif run.state is SlotState.COMPLETED and not live:
+            self._done.add(slot)
+        elif run.state is SlotState.FAILED and not live:
             self._troubled.add(slot)
-        return group is self._changed
+        else:
+            self._changed.add(slot)
+        if run and run.task.restart_count > 1 and slot not in self._changed:
+            self._troubled.add(slot)
 
     def _group_of(self, task: Task, history: Sequence[Task], context: ServiceContext) -> set[Slot]:
         service, config = context.service, effective_config(context.service)
         version, is_placed = service.spec_version, task.spec.placement == service.spec.task.placement
         has_failed = any(task_states.has_failed(other) and other.spec_version == version for other in history)
         is_over = context.now_ms >= rolling_update.up_since_ms(task) + config.delay_ms
-        if _is_held(service):
+        if _is_stopped(service):
             return self._held_group_of(task, service) if task_states.is_serving(task) and is_over else self._changed
         if service.update_status.state in ROLLING:
             is_sound = task_states.is_serving(task) and not has_failed
             if is_sound and (task.spec_version != version or not (is_placed or _may_stay(task, context))):
                 return self._queued
             # A slot that is done tells the update that its first batch has passed.
-            has_passed = bool(self._done) or context.now_ms >= rolling_update.monitored_until_ms(task, service)
+            has_passed = bool(self._done) or context.now_ms >= monitored_until_ms(task, service)
             return self._done if is_sound and is_over and is_placed and has_passed else self._changed
         if task.spec_version != version or not is_placed:
             return self._changed
@@ -175,14 +197,18 @@ class Focus:
         return self._changed if task.restart_count else self._queued
 
     def _held_group_of(self, task: Task, service: Service) -> set[Slot]:
-        is_stable = task.spec_version == service.previous_spec_version != service.spec_version
-        if is_stable and task.spec.placement == service.previous_spec.task.placement:
+        if belongs_to(task, service.previous) and task.spec_version != service.spec_version:
             return self._queued
         return self._changed if has_canary(service) else self._done
 
 
-def _is_held(service: Service) -> bool:
+def _is_stopped(service: Service) -> bool:
     return has_canary(service) or service.update_status.state in PAUSED
+
+
+def _is_eligible_node(slot: Slot, context: ServiceContext) -> bool:
+    node = context.nodes.get(str(slot))
+    return node is not None and is_eligible(context.service, node)
 
 
 def _may_stay(task: Task, context: ServiceContext) -> bool:

@@ -1,7 +1,7 @@
 """Scales a service to zero when its routes have had no requests for `idle_after`, and wakes it for the next one.
 
 Silence is not idleness: every ingress node that is up must have reported on the whole period. Changes by users wake a
-service in their own transaction (`control/stacks/versions.py`).
+service in their own transaction (`releases/changes.py`).
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.autoscale import set_autoscaled, was_autoscaled
 from orch_model.services.modes import desired_tasks
 from orch_model.services.releases import UNFINISHED
+from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Service, Task
 
 #: How often a service that is due is checked while it waits for reports or tasks.
@@ -92,8 +94,10 @@ class IdleScaler:
 
 def _may_become_idle(service: Service) -> bool:
     """Returns whether a service has `idle_after`, is awake, and has a version that is known to work."""
-    if not service.spec.idle_after_ms or not desired_tasks(service) or service.pending_delete or service.waits_for:
+    if not service.spec.idle_after_ms or not desired_tasks(service) or service.pending_delete:
         return False
+    if is_waiting(service):  # the end of the wait wakes it
+        return has_fallback(service) and routes_to_tasks(service.previous.spec)
     return service.outcome == RELEASE_OUTCOME_SUCCEEDED and service.update_status.state not in UNFINISHED
 
 

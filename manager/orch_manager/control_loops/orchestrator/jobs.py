@@ -13,35 +13,24 @@ A job with a schedule has tasks only during the runs that `schedules.py` starts.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import filterfalse, islice
 
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
-from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
-from orch_manager.store.schema import copy_of
 from orch_model.job_runs import describe_run, is_between_runs
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, is_scheduled, slot_of
-from orch_model.services.verdict import start_trial
+from orch_model.services.revisions import has_fallback, is_waiting, without_candidate
 from orch_proto.objects_pb2 import Service, Task
-
-
-def with_new_run(service: Service, now_ms: int) -> Service:
-    """Returns a copy of a job that runs again from the start."""
-    edited = copy_of(service)
-    start_trial(edited, now_ms)
-    edited.spec_version += 1
-    edited.ClearField("global_nodes")
-    start_waiting(edited, now_ms)
-    return edited
 
 
 def is_in_progress(service: Service, tasks: Iterable[Task]) -> bool:
     """Returns whether a new run would interrupt work: a task has started, or awaits its first attempt."""
-    return bool(service.waits_for) or any(
+    return is_waiting(service) or any(
         slot.state is SlotState.ACTIVE
         and (slot.task.status.state >= task_states.STARTING or not slot.task.restart_count)
         for slot in current_run(service, tasks).values()
@@ -69,6 +58,13 @@ def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[
 
 def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
+    service = context.service
+    if is_scheduled(service) and has_fallback(service) and is_waiting(service):
+        return _decide(replace(context, service=without_candidate(service))).for_stable_revision()
+    return _decide(context)
+
+
+def _decide(context: ServiceContext) -> Decisions:
     service, decisions = context.service, Decisions()
     run = current_run(service, context.tasks)
     total = service.spec.mode.replicated_job.total_completions
@@ -77,7 +73,7 @@ def decide(context: ServiceContext) -> Decisions:
             decisions.actions.append(SetDesired(task, task_states.REMOVE, "the job was scaled down"))
         elif task_states.should_run(task) and (reason := _stop_reason(task, run, context, decisions)):
             decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, reason))
-    if decisions.actions or service.waits_for:
+    if decisions.actions or is_waiting(service):
         return decisions
     by_slot = Slots(context)
     slots.start_ready_tasks(by_slot, decisions, set())
@@ -114,8 +110,8 @@ def _outdated_reason(task: Task, service: Service) -> str:
         runs = (run for run in service.job_status.runs if run.number == task.spec_version)
         return next(map(describe_run, runs), "the job has a schedule now")
     # It may be waiting for a node that only its old spec needs.
-    is_waiting = is_scheduled(service) and task.status.state < task_states.ASSIGNED
-    return "the job has changed" if is_waiting and task.spec != task_states.task_spec(service) else ""
+    is_pending = is_scheduled(service) and task.status.state < task_states.ASSIGNED
+    return "the job has changed" if is_pending and task.spec != task_states.task_spec(service) else ""
 
 
 def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Create:

@@ -8,22 +8,25 @@ from __future__ import annotations
 from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired, SetMove
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
 from orch_model.events import failure_text
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import progress_deadline_ms
 from orch_model.services.moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
 from orch_model.services.releases import UNFINISHED
+from orch_model.services.revisions import is_waiting
 from orch_model.services.verdict import has_lasted, monitor_period_ms
 from orch_proto.objects_pb2 import MoveState, Service, Task, TaskMove
 
 
 def update_obstacle(service: Service, task: Task) -> str:
     """Returns why a change to its service keeps a task from moving, or an empty string."""
+    service = serving_service(service)
     if has_canary(service):
         return "the service has a canary release"
     is_outdated = task.spec_version != service.spec_version or task.spec.placement != service.spec.task.placement
-    is_updating = service.waits_for or service.update_status.state in UNFINISHED
+    is_updating = is_waiting(service) or service.update_status.state in UNFINISHED
     return "the service has an unfinished update" if is_outdated or is_updating else ""
 
 
@@ -52,7 +55,8 @@ def decide(context: ServiceContext) -> Decisions:
             create = Create(slot, describe(arrival := _advance(task, ARRIVING).move), move=arrival)
             decisions.actions += [_advance(task, LEAVING), create]
             batch -= 1
-    return decisions
+    # While a candidate waits, only tasks of the stable revision move.
+    return decisions.for_stable_revision() if is_waiting(context.service) else decisions
 
 
 def _advance(task: Task, state: MoveState.ValueType, reason: str = "") -> SetMove:

@@ -42,11 +42,8 @@ def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
         state = task_states.SHUTDOWN if slot_of(task) in kept else task_states.REMOVE
         if task.partner_task_id not in live and task.desired_state < state:
             decisions.actions.append(SetDesired(task, state, f"it follows its partner {name}"))
-    service = context.service
-    has_stand_in = service.has_run or service.HasField("previous_spec")
     for partner in live.values():
-        if (slot_of(partner) in slots.all and has_stand_in) or not service.waits_for:
-            _follow(slots, partner, decisions)
+        _follow(slots, partner, decisions)
     start_ready_tasks(slots, decisions, {item.task.id for item in decisions.actions if isinstance(item, SetDesired)})
     return with_versions(slots, decisions)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from orch_manager.control_loops.orchestrator import (
@@ -19,8 +20,10 @@ from orch_manager.control_loops.orchestrator import (
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
 from orch_manager.control_loops.orchestrator.turn import Turn
 from orch_manager.releases.judge import needs_verdict, record_verdict
+from orch_manager.releases.slots import serving_service
 from orch_manager.store.schema import copy_of
 from orch_model.services.modes import is_global, is_job
+from orch_model.services.revisions import is_waiting
 from orch_model.services.workloads import Workload, workload_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
@@ -45,6 +48,7 @@ def reconcile(turn: Turn) -> None:
 
 def global_nodes(context: ServiceContext) -> set[str]:
     """Returns the IDs of the nodes that count towards a global service or job."""
+    context = replace(context, service=serving_service(context.service))
     return jobs.counted_nodes(context) if is_job(context.service) else slots.target_nodes(context)
 
 
@@ -52,7 +56,7 @@ def _reconcile_replicated(turn: Turn) -> None:
     for decide in (moves.decide, slots.decide):
         if not _change_tasks(turn, decide(turn.context())):
             return
-    if not turn.service.waits_for:
+    if not is_waiting(turn.service):
         _advance_update(turn, *rolling_update.decide(turn.context()))
 
 
@@ -63,7 +67,7 @@ def _reconcile_global(turn: Turn) -> None:
 
 def _reconcile_sharer(turn: Turn) -> None:
     sharers.follow_count(turn.transaction, turn.service)
-    if _change_tasks(turn, sharers.decide(turn.transaction, turn.context())) and not turn.service.waits_for:
+    if _change_tasks(turn, sharers.decide(turn.transaction, turn.context())) and not is_waiting(turn.service):
         _advance_update(turn, *sharers.decide_update(turn.transaction, turn.context()))
 
 

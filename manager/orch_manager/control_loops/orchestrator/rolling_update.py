@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import filterfalse
 
-from orch_manager.control_loops.orchestrator import handover
+from orch_manager.control_loops.orchestrator import handover, stable_version
 from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
@@ -21,7 +21,8 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetPlacement,
 )
-from orch_manager.control_loops.orchestrator.slots import Slots, with_versions, without_stable_tasks
+from orch_manager.control_loops.orchestrator.slots import Slots, without_stable_tasks
+from orch_manager.releases.slots import monitored_until_ms, shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
@@ -30,14 +31,13 @@ from orch_model.services.pods import keeps_partner, partner_of
 from orch_model.services.releases import (
     PAUSED,
     ROLLING,
-    can_roll_back,
     effective_config,
     fails_requests,
     request_failure,
 )
+from orch_model.services.revisions import belongs_to, has_fallback
 from orch_model.services.slots import is_unplaced
-from orch_model.services.task_counts import is_up_to_date
-from orch_model.services.verdict import is_periodic
+from orch_model.services.verdict import is_judged_by_requests, is_periodic
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import CanaryStage, FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState
@@ -87,14 +87,6 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
 def up_since_ms(task: Task) -> int:
     """Returns the time from which the delay after a running task counts."""
     return max(task.status.timestamp_unix_ms, task.status.container.started_at_unix_ms)
-
-
-def monitored_until_ms(task: Task, service: Service) -> int:
-    """Returns when a running task has shown that its version does not crash early, or 0 if that is known already."""
-    is_rollback = service.update_status.state != UpdateState.UPDATE_STATE_UPDATING
-    if is_rollback or task.status.health.state == HealthState.HEALTH_STATE_HEALTHY:
-        return 0
-    return task.running_since_unix_ms + monitor_ms(service.spec.update)
 
 
 def _first_batch_end_ms(slots: Slots) -> int:
@@ -173,7 +165,7 @@ def _measure(slots: Slots, config: UpdateConfig, decisions: Decisions) -> _Progr
 
 def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> None:
     context, live = slots.context, slots.live.get(slot, [])
-    new = [] if slots.is_stable(slot) else [task for task in slots.all[slot] if is_up_to_date(task, context.service)]
+    new = [] if slots.is_stable(slot) else [task for task in slots.all[slot] if belongs_to(task, context.service)]
     current = [task for task in live if not slots.is_outdated(task)]
     running = [task for task in current if task.status.state == task.desired_state == task_states.RUNNING]
     has_run_once = bool(live) and all(task in current and is_periodic(task, new) for task in live)
@@ -259,7 +251,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     batch = batch_size(config, outdated=len(outdated), in_flight=len(in_flight))
     for slot in in_update_order(slots, outdated)[:batch]:
         _change_slot(slots, slot, config, decisions)
-    return with_versions(slots, decisions), None
+    return decisions, None
 
 
 def _has_nothing_to_update(slots: Slots) -> bool:
@@ -336,9 +328,9 @@ def _can_resize_in_place(slots: Slots, task: Task) -> bool:
         task.status.state == task_states.RUNNING == task.desired_state
         and (keeps_memory or not slots.context.has_memory_quota)
         and task.id not in slots.misplaced
-        and service.HasField("previous_spec")
-        and task.spec_version == service.previous_spec_version
-        and effects.only_limits_differ(service.previous_spec, service.spec)
+        and service.HasField("previous")
+        and task.spec_version == service.previous.spec_version
+        and effects.only_limits_differ(service.previous.spec, service.spec)
     )
 
 
@@ -354,9 +346,18 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
             SetHandover(task) if task_states.is_serving(task) else SetDesired(task, task_states.SHUTDOWN, reason)
             for task in old
         ]
+        decisions.actions.append(Create(slot, reason, is_stable=slots.is_stable(slot)))
+    elif config.order == UpdateOrder.UPDATE_ORDER_START_FIRST and _is_waking(slots, old):
         decisions.actions.append(Create(slot, reason))
     else:
         _stop_first(slots, slot, decisions, reason)
+
+
+def _is_waking(slots: Slots, old: list[Task]) -> bool:
+    """Returns whether the stable revision of an idle service is starting. It must serve if the candidate fails."""
+    stable = slots.service.previous
+    is_starting = all(belongs_to(task, stable) and _is_about_to_serve(task) for task in old)
+    return shares_slots(slots.service) and bool(stable.spec.idle_after_ms) and is_starting
 
 
 def _stop_first(slots: Slots, slot: Slot, decisions: Decisions, reason: str, *, lack: str = "") -> None:
@@ -364,7 +365,7 @@ def _stop_first(slots: Slots, slot: Slot, decisions: Decisions, reason: str, *, 
     decisions.actions += [SetDesired(task, task_states.SHUTDOWN, reason) for task in slots.live[slot]]
     stopped = all(task_states.is_stopped(task) for task in slots.all[slot])
     state = task_states.RUNNING if stopped else task_states.READY
-    decisions.actions.append(Create(slot, reason, state, stop_first_reason=lack))
+    decisions.actions.append(Create(slot, reason, state, stop_first_reason=lack, is_stable=slots.is_stable(slot)))
 
 
 def _final_status(
@@ -382,6 +383,8 @@ def _final_status(
     if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.desired_count:
         return None
     since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
+    if is_judged_by_requests(context.service):
+        since_ms = max(since_ms, context.leader_since_ms)  # the counts of the last leader are gone
     # The update also lasts until the old programs have exited, but one that cannot be killed must not prolong it.
     stopping = (task for slot in slots.all for task in slots.stopping(slot, set()))
     end_ms = since_ms + max([monitor_ms(config), *map(restart.stop_wait_ms, stopping)])
@@ -425,6 +428,8 @@ def _failure(slots: Slots, config: UpdateConfig, progress: _Progress) -> str:
     service = slots.context.service
     if fails_requests(service):
         return request_failure(service)
+    if stable_version.has_lost_all_nodes(slots.context):
+        return "no node meets the placement constraints"
     if len(progress.failed) / max(1, _update_size(slots)) <= config.max_failure_ratio:
         return ""
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
@@ -439,8 +444,8 @@ def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_ba
     if rolling_back:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
     # A spec that has run, for example one that is only restarted, is itself the last version that ran.
-    if action == FailureAction.FAILURE_ACTION_ROLLBACK and can_roll_back(service) and not service.has_run:
-        if (partner := partner_of(service.previous_spec.task)) and not keeps_partner(service):
+    if action == FailureAction.FAILURE_ACTION_ROLLBACK and has_fallback(service):
+        if (partner := partner_of(service.previous.spec.task)) and not keeps_partner(service):
             what += f"; a return to the pod of {partner} must be admitted, so roll back by hand"
             return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None

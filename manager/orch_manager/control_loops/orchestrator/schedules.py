@@ -11,14 +11,16 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
-from orch_manager.control_loops.orchestrator.dependencies import start_waiting
+from orch_manager.releases.dependencies import start_waiting
+from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.bounds.kinds import as_duration
 from orch_model.job_runs import active_run, set_result, utc_minute
 from orch_model.services.cron import due_times
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import is_scheduled, is_suspended
+from orch_model.services.modes import is_suspended
+from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import JobRun, JobStatus, RunOutcome, Service
@@ -34,7 +36,8 @@ def decide(context: ServiceContext, timers: Decisions) -> Service:
     """Returns a copy of a scheduled job with its runs brought up to date, and adds its deadlines to `timers`."""
     service, now_ms = copy_of(context.service), context.now_ms
     status, schedule = service.job_status, service.spec.schedule
-    if not status.runs and jobs.is_in_progress(service, context.tasks):
+    running = serving_service(service) if has_fallback(service) else service
+    if not status.runs and jobs.is_in_progress(running, context.tasks):
         started_ms, reason = status.last_execution_unix_ms, "it started before the job had a schedule"
         status.runs.add(number=service.spec_version, started_at_unix_ms=started_ms, reason=reason)
     if run := active_run(service):
@@ -75,19 +78,12 @@ def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> No
     status.iteration, status.last_execution_unix_ms = service.spec_version, now_ms
     status.runs.add(number=service.spec_version, reason=reason, due_unix_ms=due_ms, started_at_unix_ms=now_ms)
     _trim(service)
-    start_waiting(service, now_ms)
+    if not has_fallback(service):  # otherwise the wait is that of a candidate, and the run has the stable revision
+        start_waiting(service, now_ms)
 
 
-def note_new_spec(edited: Service, old: Service, now_ms: int) -> None:
-    """Adjusts an editable job to its new spec. That starts a run only if the job has no schedule."""
-    if not is_scheduled(edited):
-        edited.CopyFrom(jobs.with_new_run(edited, now_ms))
-        edited.job_status.CopyFrom(JobStatus(iteration=old.job_status.iteration))
-        edited.job_status.last_execution_unix_ms = old.job_status.last_execution_unix_ms
-    elif edited.waits_for:
-        start_waiting(edited, now_ms)  # the dependencies may have changed
-    if edited.spec.schedule != old.spec.schedule and edited.job_status.next_due_unix_ms > now_ms:
-        edited.job_status.next_due_unix_ms = 0  # a due time in the past stays, and gets its run
+def _is_run_waiting(service: Service) -> bool:
+    return is_waiting(service) and not has_fallback(service)
 
 
 def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
@@ -97,14 +93,16 @@ def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
     timeout_ms = service.spec.schedule.timeout_ms
     if is_suspended(service):
         _stop(service, run, now_ms, objects.RUN_OUTCOME_REPLACED, "the job was scaled to 0")
-    elif not is_working and not service.waits_for:
+    elif not is_working and not _is_run_waiting(service):
         set_result(run, slots.values())
         _end(service, run, now_ms)
         if slots and all(task_states.is_terminal(slot.task) for slot in slots.values()):
             ended_ms = max(slot.task.status.timestamp_unix_ms for slot in slots.values())
             run.duration_ms = max(0, run.duration_ms - max(0, now_ms - ended_ms))  # there may have been no leader
     elif timeout_ms and now_ms >= _after_outage(service.job_status.last_execution_unix_ms + timeout_ms, context):
-        reason = f"its limit is {as_duration(timeout_ms)}" + (service.waits_for and f", and it {service.waits_for}")
+        reason = f"its limit is {as_duration(timeout_ms)}"
+        if _is_run_waiting(service):
+            reason += f", and it {service.wait.message}"
         _stop(service, run, now_ms, objects.RUN_OUTCOME_TIMED_OUT, reason)
 
 
@@ -115,7 +113,9 @@ def _stop(service: Service, run: JobRun, now_ms: int, outcome: RunOutcome.ValueT
 
 def _end(service: Service, run: JobRun, now_ms: int) -> None:
     status = service.job_status
-    run.duration_ms, service.waits_for = max(0, now_ms - status.last_execution_unix_ms), ""
+    run.duration_ms = max(0, now_ms - status.last_execution_unix_ms)
+    if _is_run_waiting(service):
+        service.ClearField("wait")
     if run.outcome != objects.RUN_OUTCOME_SUCCEEDED:
         status.trouble.CopyFrom(run)
         status.trouble_iteration = run.number

@@ -8,6 +8,7 @@ from dataclasses import replace
 from orch_manager.control_loops.orchestrator import pods
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
 from orch_manager.control_loops.orchestrator.rolling_update import SetUpdateState
+from orch_manager.releases.dependencies import with_obstacle
 from orch_manager.state import task_states
 from orch_manager.state.pods import owner_task, partner_service
 from orch_manager.store.schema import copy_of
@@ -15,7 +16,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_global
 from orch_model.services.pods import partner_of
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 
 
 class SharerIndex:
@@ -43,19 +44,20 @@ class SharerIndex:
                     yield service_id
 
 
-def missing_partner(reader: StoreReader, service: Service) -> str:
-    """Returns what a sharer waits for if its partner is gone, or an empty string."""
+def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
+    """Returns what a sharer waits for if its partner is gone."""
     name, partner = partner_of(service.spec.task), partner_service(reader, service.spec)
-    is_gone = name and (partner is None or partner.pending_delete)
-    return f"waits for its partner {name}, which was removed: deploy both again, or remove this one" if is_gone else ""
+    if not name or (partner is not None and not partner.pending_delete):
+        return None
+    message = f"waits for its partner {name}, which was removed: deploy both again, or remove this one"
+    return Wait(reason=WAIT_REASON_PARTNER, service=name, message=message)
 
 
 def follow_count(transaction: Transaction, service: Service) -> None:
     """Gives a sharer the number of tasks that its partner has."""
     edited, partner = copy_of(service), partner_service(transaction, service.spec)
-    if reason := missing_partner(transaction, service):
-        edited.waits_for = reason
-        edited.waits_since_unix_ms = service.waits_since_unix_ms if service.waits_for else transaction.now_unix_ms
+    if missing := missing_partner(transaction, service):
+        edited = with_obstacle(service, missing, transaction.now_unix_ms)
     elif partner is not None and is_global(partner) == is_global(service):
         edited.spec.mode.CopyFrom(partner.spec.mode)
         edited.idle_since_unix_ms = partner.idle_since_unix_ms

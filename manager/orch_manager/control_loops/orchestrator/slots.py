@@ -7,8 +7,7 @@ The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /
   the service's grace period.
 - A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
 - Scaling down first removes tasks that are not running, then tasks on the most crowded nodes.
-- A service that is waiting for a dependency gets no additional tasks, but its existing tasks are maintained.
-- An update that is paused or held at its canaries does not spread: other slots get tasks of the previous version.
+- `releases.slots.revision_for` decides which revision a new task gets, and may hold it back.
 - A global service has one slot per eligible node. Its tasks never move: they stop when the node becomes ineligible and
   are recreated when it qualifies again.
 """
@@ -16,13 +15,14 @@ The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
 from itertools import count, filterfalse, islice
 
 from orch_manager.control_loops.orchestrator import handover, stable_version
 from orch_manager.control_loops.orchestrator.decisions import (
+    Action,
     Create,
     Decisions,
     ServiceContext,
@@ -31,6 +31,16 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
+from orch_manager.releases.slots import (
+    Reach,
+    candidate_slots,
+    is_held,
+    is_in_first_batch,
+    is_lost,
+    revision_for,
+    serving_service,
+    shares_slots,
+)
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import stays_with_volumes
 from orch_model.services import restart
@@ -38,19 +48,21 @@ from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_model.services.moves import ARRIVING, LEAVING
-from orch_model.services.pods import keeps_partner
+from orch_model.services.revisions import AnyRevision, belongs_to, is_waiting
 from orch_proto.objects_pb2 import Node, Service, Task
-from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UPDATE_STATE_PAUSED
+from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, RestartPolicy
 
 
 class Slots:
     """The tasks of a service, grouped by slot."""
 
     def __init__(self, context: ServiceContext) -> None:
+        #: The stored service. That of `context` lacks its candidate while that waits.
+        self.service = context.service
+        if is_waiting(self.service):
+            context = replace(context, service=serving_service(self.service))
         self.context = context
-        #: The version that tasks should run: the latest, or the previous one while dependencies are not ready.
-        self.spec, self.version = effective_version(context.service)
+        self.spec, self.version = context.service.spec, context.service.spec_version
         #: The eligible nodes of a global service, or None for other modes.
         self.nodes: dict[str, None] | None = None
         self.desired_count = desired_replicas(context.service)
@@ -66,22 +78,37 @@ class Slots:
                 self.live.setdefault(slot, []).append(task)
         #: The slots that run the new version while its update is held. None if all of them should.
         self.updated: set[Slot] | None = None
-        if stable_version.is_held(context.service):
+        if is_held(context.service):
             usable = {*self.live, *range(1, self.desired_count + 1)} if self.nodes is None else self.nodes
             tasks = {slot: self.all.get(slot, ()) for slot in filterfalse(context.resting.__contains__, usable)}
-            self.updated = stable_version.updated_slots(context.service, tasks, self.desired_count)
+            self.updated = candidate_slots(context.service, tasks, self.desired_count)
+
+    @cached_property
+    def _reach(self) -> Reach:
+        context = self.context
+        is_first = not context.resting_done and is_in_first_batch(self.service, context.tasks, context.now_ms)
+        return Reach(self.all, self.updated, is_first)
+
+    def revision_for(self, slot: Slot) -> AnyRevision | None:
+        """Returns the revision of a slot's next task, or None if it gets none for now."""
+        revision = revision_for(slot, self.service, self._reach)
+        if revision is None or revision is self.service or is_waiting(self.service):
+            return revision
+        # A global service may have a node that only its candidate can use.
+        node = self.context.nodes.get(slot) if isinstance(slot, str) else None
+        return self.service if node and first_violated(constraints_of(revision.spec.task), node) else revision
 
     def is_stable(self, slot: Slot) -> bool:
-        """Returns whether a held update leaves a slot to the previous version."""
-        if self.updated is None or slot in self.updated:
-            return False
-        node = self.context.nodes.get(slot) if isinstance(slot, str) else None
-        constraints = constraints_of(self.context.service.previous_spec.task)
-        return node is None or not first_violated(constraints, node)
+        """Returns whether a held rollout leaves a slot to the stable revision."""
+        return self.updated is not None and self.revision_for(slot) is not self.service
 
     def version_of(self, slot: Slot) -> int:
-        """Returns the version that a slot should run."""
-        return self.context.service.previous_spec_version if self.is_stable(slot) else self.version
+        """Returns the `spec_version` of a slot's next task."""
+        return (self.revision_for(slot) or self.context.service).spec_version
+
+    def restart_policy(self, slot: Slot) -> RestartPolicy:
+        """Returns the policy that decides whether a slot gets a next task. A rollout may be meant to correct it."""
+        return (self.service.previous.spec if self.is_stable(slot) else self.spec).task.restart
 
     def name(self, slot: Slot) -> str:
         """Returns a display name, such as "slot 3" or "node worker-1"."""
@@ -93,7 +120,7 @@ class Slots:
     def is_outdated(self, task: Task) -> bool:
         """Returns whether a task needs updating to the version of its slot."""
         if self.updated is not None and self.is_stable(slot_of(task)):
-            return task.spec_version != self.context.service.previous_spec_version
+            return task.spec_version != self.context.service.previous.spec_version
         if task.spec_version != self.version or task_states.limits_error(task):
             return True
         return task.id in self.misplaced
@@ -155,15 +182,8 @@ class Slots:
         if self.nodes is None:
             return True
         # The task may have exited while its node was unreachable, before the policy was consulted.
-        policy = self.context.service.spec.task.restart
+        policy = self.restart_policy(slot)
         return not restart.decide_restart(last, self.all[slot], policy, last.status.timestamp_unix_ms).restart
-
-
-def effective_version(service: Service) -> tuple[ServiceSpec, int]:
-    """Returns the spec and version that new tasks are created from."""
-    if service.waits_for and service.HasField("previous_spec") and not service.has_run and keeps_partner(service):
-        return service.previous_spec, service.previous_spec_version
-    return service.spec, service.spec_version
 
 
 def desired_replicas(service: Service) -> int:
@@ -204,12 +224,12 @@ def _constraint_problem(task: Task, context: ServiceContext) -> str:
 
 
 def without_stable_tasks(context: ServiceContext) -> ServiceContext:
-    """Returns the part of a service that its update acts on, which leaves out the tasks beside additional canaries."""
+    """Returns the part of a service that its update acts on, without what `stable_version` splits off."""
     return _split(context)[1]
 
 
 def _split(context: ServiceContext) -> tuple[ServiceContext | None, ServiceContext]:
-    if not has_canary(context.service):
+    if not (has_canary(context.service) or stable_version.changes_nodes(context.service)):
         return None, context
     return stable_version.split(context, Slots(context).desired_count)
 
@@ -220,7 +240,7 @@ def decide(context: ServiceContext) -> Decisions:
     decisions = _decide(Slots(rest))
     if stable is not None:
         own = _decide(Slots(stable))
-        decisions.actions += [replace(a, is_stable=True) if isinstance(a, Create) else a for a in own.actions]
+        decisions.actions += own.for_stable_revision().actions
         if own.wake_ms is not None:
             decisions.wake_at(own.wake_ms)
     return decisions
@@ -236,22 +256,28 @@ def _decide(slots: Slots) -> Decisions:
         _match_count(slots, decisions)
     else:
         _match_nodes(slots, slots.nodes, decisions)
-    decisions.actions = [
-        replace(action, desired_state=task_states.READY)
-        if isinstance(action, Create)
-        and slots.stopping(action.slot, replaced)
-        and not any(task.id in slots.deferred and task.id not in replaced for task in slots.live.get(action.slot, ()))
-        else action
-        for action in decisions.actions
-    ]
+    for position, action in enumerate(decisions.actions):
+        if isinstance(action, Create) and _awaits_old_task(slots, action.slot, replaced):
+            decisions.actions[position] = replace(action, desired_state=task_states.READY)
     return with_versions(slots, decisions)
 
 
+def _awaits_old_task(slots: Slots, slot: Slot, shut_down: set[str]) -> bool:
+    """Returns whether a new task starts only once the slot's old one has stopped. In a handover, it cannot wait."""
+    if not slots.stopping(slot, shut_down):
+        return False
+    return not any(task.id in slots.deferred and task.id not in shut_down for task in slots.live.get(slot, ()))
+
+
 def with_versions(slots: Slots, decisions: Decisions) -> Decisions:
-    """Gives the previous version to the new tasks of the slots that keep it."""
-    for position, action in enumerate(decisions.actions):
-        if isinstance(action, Create) and slots.is_stable(action.slot):
-            decisions.actions[position] = replace(action, is_stable=True)
+    """Gives each new task the revision of its slot, and drops those of the slots that have none."""
+    actions: list[Action] = []
+    for action in decisions.actions:
+        if not isinstance(action, Create):
+            actions.append(action)
+        elif (revision := slots.revision_for(action.slot)) is not None:
+            actions.append(action if revision is slots.service else replace(action, is_stable=True))
+    decisions.actions = actions
     return decisions
 
 
@@ -260,50 +286,69 @@ def with_versions(slots: Slots, decisions: Decisions) -> Decisions:
 
 def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
     """Shuts down exited and evicted tasks, and replaces them if the policy allows. Returns their IDs."""
-    context, shut_down = slots.context, set()
+    shut_down: set[str] = set()
     for slot, live in sorted(slots.live.items()):
-        leaving: list[tuple[Task, str]] = []
-        for task in live:
-            if task_states.is_terminal(task):
-                if task_states.is_delayed(task, context.now_ms) and not slots.is_outdated(task):
-                    # It was rejected while being prepared in advance. The restart delay still applies.
-                    decisions.wake_at(task.not_before_unix_ms)
-                else:
-                    # A task that its node stopped has not failed.
-                    was_stopped = task.status.state == task_states.SHUTDOWN
-                    leaving.append((task, eviction_reason(task, context)[0] if was_stopped else ""))
-                continue
-            problem, recheck_ms = eviction_reason(task, context)
-            if task.id in slots.deferred:
-                decisions.wake_at(slots.deferred[task.id])
-            elif problem:
-                leaving.append((task, problem))
-            elif recheck_ms:
-                decisions.wake_at(recheck_ms)
+        leaving = list(_leaving_tasks(slots, live, decisions))
         if not leaving:
             continue
         shut_down |= {task.id for task, _ in leaving}
-        remaining = [task for task in live if task.id not in shut_down and not slots.is_replaceable(task)]
-        last = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
-        # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
-        is_crowded = len(slots.live) + len(context.resting) > slots.desired_count
-        surplus = is_crowded if slots.nodes is None else slot not in slots.nodes
-        create, reason = (None, "") if remaining or surplus else replacement(slots, slot, *last)
-        for task, problem in leaving:
-            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, problem or reason or "ended"))
+        has_successor = any(task.id not in shut_down and not slots.is_replaceable(task) for task in live)
+        is_surplus = _is_surplus(slots, slot)
+        create, reason = None, "ended"
+        if not (has_successor or is_surplus):
+            last, why = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
+            create, reason = replacement(slots, slot, last, why)
+        decisions.actions += [SetDesired(task, task_states.SHUTDOWN, why or reason) for task, why in leaving]
         if create is not None:
             decisions.actions.append(create)
-        decisions.actions += [] if surplus else _stand_ins(slots, slot, leaving)
+        if not is_surplus:
+            decisions.actions += _stand_ins(slots, slot, leaving)
     return shut_down
 
 
-def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> list[Create]:
-    """Replaces the old task of a paused start-first update, which was serving for a new one that does not come up."""
-    new = [task for task in slots.live[slot] if not slots.is_outdated(task)]
-    if not _is_paused(slots) or not new or any(map(task_states.is_serving, new)):
-        return []
-    creates = (replacement(slots, slot, task, why)[0] for task, why in leaving if slots.is_outdated(task))
-    return [replace(create, is_stable=True) for create in creates if create]
+def _leaving_tasks(slots: Slots, live: list[Task], decisions: Decisions) -> Iterator[tuple[Task, str]]:
+    """Yields the tasks to shut down now, with the reason unless they have exited. Sets timers for others."""
+    context = slots.context
+    for task in live:
+        problem, recheck_ms = eviction_reason(task, context)
+        if task_states.is_terminal(task):
+            may_repeat = not slots.is_outdated(task) or (
+                shares_slots(slots.service) and belongs_to(task, slots.service.previous)
+            )
+            if may_repeat and task_states.is_delayed(task, context.now_ms):
+                # It was rejected while being prepared in advance. The restart delay still applies.
+                decisions.wake_at(task.not_before_unix_ms)
+            elif task.status.state == task_states.SHUTDOWN:  # its node has stopped it, so it has not failed
+                yield task, problem
+            else:
+                yield task, ""
+        elif task.id in slots.deferred:
+            decisions.wake_at(slots.deferred[task.id])
+        elif problem:
+            yield task, problem
+        elif recheck_ms:
+            decisions.wake_at(recheck_ms)
+
+
+def _is_surplus(slots: Slots, slot: Slot) -> bool:
+    if slots.nodes is None:
+        return len(slots.live) + len(slots.context.resting) > slots.desired_count
+    # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
+    return slot not in slots.nodes
+
+
+def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> Iterator[Create]:
+    """Replaces the old task of a start-first rollout. The slot is the stable revision's until the candidate serves."""
+    if not shares_slots(slots.service) or is_lost(slot, slots.service):
+        return
+    new = [task for task in slots.live[slot] if belongs_to(task, slots.service)]
+    if not new or any(map(task_states.is_serving, new)) or slots.is_stable(slot):
+        return
+    for task, why in leaving:
+        if not belongs_to(task, slots.service):
+            create, _ = _restart(slots, task, why, slots.service.previous.spec.task.restart)
+            if create is not None:
+                yield replace(create, is_stable=True)
 
 
 def _is_paused(slots: Slots) -> bool:
@@ -312,16 +357,20 @@ def _is_paused(slots: Slots) -> bool:
 
 def replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
     """Returns the successor of a task that has ended or is moved (`why`), if it gets one, and the reason."""
-    context = slots.context
-    policy = context.service.spec.task.restart
+    create, reason = _restart(slots, task, why, slots.restart_policy(slot))
+    if create is not None and not why and task.spec_version != slots.version_of(slot):
+        return Create(slot, "replaces a finished task of an older version"), reason
+    return create, reason
+
+
+def _restart(slots: Slots, task: Task, why: str, policy: RestartPolicy) -> tuple[Create | None, str]:
+    context, slot = slots.context, slot_of(task)
     decision = restart.decide_restart(task, slots.all[slot], policy, context.now_ms)
     if not decision.restart:
         return None, f"not restarted: {decision.reason}"
     if why:
         # The task is being moved and has not failed, so no delay or backoff applies.
         return Create(slot, f"replaces a task: {why}"), why
-    if task.spec_version != slots.version_of(slot) and not _is_paused(slots):
-        return Create(slot, "replaces a finished task of an older version"), decision.reason
     if not decision.delay_ms:
         return Create(slot, f"replaces: {decision.reason}", restart_count=decision.count), decision.reason
     until = context.now_ms + decision.delay_ms
@@ -355,7 +404,7 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
 def _is_last_stable(slots: Slots, task: Task) -> bool:
     """Returns whether the canaries would get all requests without a task, as they would just after scaling up."""
     service = slots.context.service
-    if not has_canary(service) or task.spec_version != service.previous_spec_version or task.id in slots.deferred:
+    if not has_canary(service) or task.spec_version != service.previous.spec_version or task.id in slots.deferred:
         return False
     others = [other for slot, live in slots.live.items() if slots.is_stable(slot) for other in live]
     return slots.desired_count > 1 and task_states.is_serving(task) and not any(map(task_states.is_serving, others))
@@ -407,7 +456,7 @@ def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -
 def _match_nodes(slots: Slots, nodes: Iterable[str], decisions: Decisions) -> None:
     """Creates missing tasks on eligible nodes, and stops tasks on nodes that no longer qualify."""
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
-    for node_id in () if slots.context.service.waits_for else nodes:
+    for node_id in nodes:
         if node_id in slots.live or node_id in replaced or slots.is_exhausted(node_id):
             continue
         decisions.actions.append(Create(node_id, "created"))
@@ -423,9 +472,7 @@ def _match_count(slots: Slots, decisions: Decisions) -> None:
     # A slot whose task has exited and will not be restarted still counts as occupied.
     occupied = {*slots.live, *replaced, *filter(slots.is_exhausted, slots.all), *slots.context.resting}
     if len(occupied) > desired:
-        _remove_slots(slots, decisions, occupied, len(occupied) - desired)
-        return
-    if slots.context.service.waits_for:
+        _remove_slots(slots, decisions, set(_slots_to_remove(slots, occupied)[: len(occupied) - desired]))
         return
     free = islice(
         filterfalse(occupied.__contains__, count(1)), min(desired - len(occupied), slots.context.most_created)
@@ -433,44 +480,40 @@ def _match_count(slots: Slots, decisions: Decisions) -> None:
     decisions.actions += [Create(slot, "created") for slot in free]
 
 
-def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surplus: int) -> None:
-    """Removes surplus slots, but no canaries.
+def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
+    """Returns the slots in the order in which scaling down removes them.
 
     Slots without a running task go first, then outdated ones, then those on the most crowded nodes, highest first.
+    Canaries are left out.
     """
-    per_node: Counter[str] = Counter()
-    best: dict[Slot, Task] = {}
-    for slot in occupied:
-        live = slots.live.get(slot, ())
-        if live:
-            best[slot] = max(live, key=lambda task: (task.status.state == task_states.RUNNING, task.status.state))
-            if best[slot].status.state == task_states.RUNNING:
-                per_node[best[slot].node_id] += 1
-    removed: set[Slot] = set()
-    stopped = sorted(
-        (slot for slot in occupied if slot not in best or best[slot].status.state != task_states.RUNNING), reverse=True
-    )
-    # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
-    canaries = (slots.updated or set()) if has_canary(slots.context.service) and not _is_paused(slots) else set()
-    stopped = [slot for slot in stopped if slot not in canaries]
-    first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else stopped
-    removed.update(first_to_go[:surplus])
-    outdated = {slot for slot, live in slots.live.items() if all(map(slots.is_outdated, live))}
+    if stays_with_volumes(slots.spec.task):
+        # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
+        return sorted(occupied, reverse=True)
+    if slots.updated and not _is_paused(slots):
+        occupied = occupied - slots.updated
+    node_of: dict[Slot, str] = {}
+    for slot, live in slots.live.items():
+        for task in live:
+            if task.status.state == task_states.RUNNING:
+                node_of.setdefault(slot, task.node_id)
+    per_node = Counter(node_of.values())
+    running = [(all(map(slots.is_outdated, slots.live[slot])), slot) for slot in occupied.intersection(node_of)]
     ranks = []
-    others = occupied - removed - canaries if len(removed) < surplus else ()
-    for is_outdated, slot in sorted(((slot in outdated, slot) for slot in others), reverse=True):
-        ranks.append((is_outdated, per_node[best[slot].node_id], slot))
-        per_node[best[slot].node_id] -= 1  # as crowded as the node is once this slot has gone
-    removed.update(slot for *_, slot in sorted(ranks, reverse=True)[: surplus - len(removed)])
+    for is_outdated, slot in sorted(running, reverse=True):
+        ranks.append((is_outdated, per_node[node_of[slot]], slot))
+        per_node[node_of[slot]] -= 1  # as crowded as the node is once this slot has gone
+    stopped = sorted(occupied.difference(node_of), reverse=True)
+    return stopped + [slot for *_, slot in sorted(ranks, reverse=True)]
+
+
+def _remove_slots(slots: Slots, decisions: Decisions, removed: set[Slot]) -> None:
     decisions.actions = [
         action
         for action in decisions.actions
         if not (isinstance(action, Create) and action.slot in removed)
         and not (isinstance(action, SetDesired) and slot_of(action.task) in removed)
     ]
-    service = slots.context.service
-    reason = "its service is being removed" if service.pending_delete else "the service was scaled down"
-    reason = "the service is idle" if service.idle_since_unix_ms else reason
+    reason = "the service is idle" if slots.service.idle_since_unix_ms else "the service was scaled down"
     for slot in sorted(removed):
         decisions.actions += [
             SetDesired(task, task_states.REMOVE, reason)

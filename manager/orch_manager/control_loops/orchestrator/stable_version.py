@@ -1,70 +1,56 @@
-"""Decides which slots keep the last version that ran while an update is paused or held at its canaries.
+"""Splits off the tasks of the stable revision that share no slot with its candidate. They are reconciled on their own.
 
-Canaries normally take over some slots. If that would leave none for the stable version, each slot has both, and the
-two sets of tasks are reconciled like two services.
+Canaries normally take over some slots. If that would leave none for the stable revision, they run in addition to it.
+And a global service keeps the nodes that only the stable revision may use, until the candidate works on another one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
-from orch_manager.state import task_states
-from orch_manager.store.schema import copy_of
+from orch_manager.releases.slots import is_held, is_in_first_batch, is_lost, is_recent, shares_slots
 from orch_model.services.canary import canary_count, has_canary
-from orch_model.services.modes import Slot
-from orch_model.services.pods import keeps_partner
-from orch_model.services.releases import can_roll_back
-from orch_model.services.slots import is_unplaced
-from orch_model.services.task_counts import is_up_to_date
-from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import UPDATE_STATE_PAUSED
+from orch_model.services.constraints import constraints_of, first_violated
+from orch_model.services.modes import is_global
+from orch_model.services.revisions import AnyRevision, without_candidate
+from orch_proto.objects_pb2 import Service
 
 
-def is_held(service: Service) -> bool:
-    """Returns whether an update must not spread, and there is an earlier version to use instead."""
-    is_stopped = has_canary(service) or service.update_status.state == UPDATE_STATE_PAUSED
-    return (
-        is_stopped and can_roll_back(service) and not (service.has_run or service.waits_for) and keeps_partner(service)
-    )
+def changes_nodes(service: Service) -> bool:
+    """Returns whether the candidate of a global service has a new program, and other constraints."""
+    if not (is_global(service) and shares_slots(service)) or service.spec_version == service.previous.spec_version:
+        return False  # a constraint alone applies at once: that is how Swarm's users stop a global service
+    return constraints_of(service.spec.task) != constraints_of(service.previous.spec.task)
 
 
-def updated_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:
-    """Returns the slots in which a held update runs the new version. `tasks` has every slot that may be chosen."""
-    reached, others = [], []
-    for slot, own in sorted(tasks.items()):
-        live = [task for task in own if task_states.should_run(task)]
-        last = task_states.newest(own)
-        ended = [last] if last and last.desired_state == task_states.SHUTDOWN and _is_recent(last, service) else []
-        if any(is_up_to_date(task, service) for task in live or ended):
-            reached.append(slot)
-        else:
-            # The canaries of an abandoned version go first, then the slots that have the least to lose.
-            # In a slot without a node, a canary would never start.
-            is_stable = all(task.spec_version == service.previous_spec_version for task in live)
-            others.append((is_stable, all(map(is_unplaced, live)), any(map(task_states.is_serving, live)), slot))
-    if service.update_status.state == UPDATE_STATE_PAUSED:
-        return set(reached)
-    return set([*reached, *(rank[-1] for rank in sorted(others))][: canary_count(service, replicas)[0]])
+def has_lost_all_nodes(context: ServiceContext) -> bool:
+    """Returns whether the stable revision of a global service suits a node, and its candidate suits none."""
+
+    def suits_a_node(revision: AnyRevision) -> bool:
+        return any(not first_violated(constraints_of(revision.spec.task), node) for node in context.nodes.values())
+
+    service = context.service
+    return changes_nodes(service) and suits_a_node(service.previous) and not suits_a_node(service)
 
 
 def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None, ServiceContext]:
-    """Returns the stable tasks as a service of their own if the canaries are additional, and the other tasks."""
+    """Returns those tasks as a service of their own, or None if there are none, and the rest."""
     service = context.service
-    if not (has_canary(service) and is_held(service) and canary_count(service, replicas)[1]):
-        return None, context
-    stable = copy_of(service)
-    stable.spec.CopyFrom(service.previous_spec)
-    stable.spec.mode.CopyFrom(service.spec.mode)
-    stable.spec_version = service.previous_spec_version
-    stable.ClearField("update_status")
-    old = [task for task in context.tasks if task.spec_version == stable.spec_version]
-    new = [task for task in context.tasks if task.spec_version != stable.spec_version and _is_recent(task, service)]
-    return replace(context, service=stable, tasks=old), replace(context, tasks=new)
-
-
-def _is_recent(task: Task, service: Service) -> bool:
-    """Returns False for the history of earlier attempts, which may have had the same version."""
-    is_over = task_states.is_stopped(task) and not task_states.should_run(task)
-    return not is_over or task.status.timestamp_unix_ms >= service.update_status.started_at_unix_ms
+    _, are_additional = canary_count(service, replicas)
+    if has_canary(service) and is_held(service) and are_additional:
+        stable = without_candidate(service)
+        old = [task for task in context.tasks if task.spec_version == stable.spec_version]
+        new = [task for task in context.tasks if task.spec_version != stable.spec_version and is_recent(task, service)]
+        return replace(context, service=stable, tasks=old), replace(context, tasks=new)
+    if changes_nodes(service) and (is_held(service) or is_in_first_batch(service, context.tasks, context.now_ms)):
+        constraints = constraints_of(service.spec.task)
+        nodes = {
+            key: node
+            for key, node in context.nodes.items()
+            if first_violated(constraints, node) and not is_lost(key, service)
+        }
+        old = [task for task in context.tasks if task.node_id in nodes]
+        new = [task for task in context.tasks if task.node_id not in nodes]
+        return replace(context, service=without_candidate(service), tasks=old, nodes=nodes), replace(context, tasks=new)
+    return None, context

@@ -5,7 +5,6 @@ from __future__ import annotations
 from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator import (
     rolling_update,
-    slots,
 )
 from orch_manager.control_loops.orchestrator.decisions import (
     Action,
@@ -16,21 +15,18 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetMove,
 )
+from orch_manager.releases.rollback import with_automatic_rollback
+from orch_manager.releases.slots import takes_volumes
 from orch_manager.releases.stack_outcomes import set_outcome
 from orch_manager.state import job_starts, task_states
-from orch_manager.state.containers import taken_ports
-from orch_manager.state.routes import fit_restored_routes, note_last_route
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
-from orch_model.network.published_ports import protocol_name
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import fails_requests
+from orch_model.services.revisions import is_waiting, without_candidate
 from orch_model.services.runs import carry_over
-from orch_model.services.verdict import start_trial
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
-from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 
 
@@ -58,7 +54,7 @@ def apply(transaction: Transaction, service: Service, action: Action, ids: IdSou
 def record_job_run(transaction: Transaction, service_id: str) -> None:
     """Records the number and start time of a job's run, once its dependencies let it start."""
     service = transaction.get(Service, service_id)
-    if service is None or service.waits_for or service.job_status.iteration == service.spec_version:
+    if service is None or is_waiting(service) or service.job_status.iteration == service.spec_version:
         return
     edited = copy_of(service)
     edited.job_status.iteration = service.spec_version
@@ -76,12 +72,12 @@ def record_node_count(transaction: Transaction, service: Service, count: int) ->
 
 
 def _create(transaction: Transaction, service: Service, action: Create, task_id: str) -> None:
-    previous = service.previous_spec, service.previous_spec_version
-    spec, version = previous if action.is_stable else slots.effective_version(service)
-    if action.is_stable or version != service.spec_version:
-        service = copy_of(service)
-        service.spec.CopyFrom(spec)
-        service.spec_version = version
+    if action.is_stable:
+        service = without_candidate(service)
+    elif takes_volumes(action.slot, service):
+        edited = transaction.edit(Service, service.id)
+        edited.previous.lost_slots.append(str(action.slot))
+        transaction.stage(edited)
     task = task_states.new_task(service, action.slot, task_id=task_id, now_ms=transaction.now_unix_ms)
     task.desired_state = action.desired_state
     task.not_before_unix_ms = action.not_before_ms
@@ -140,50 +136,17 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
     """Records the new state of an update, and restores the previous spec if it rolls back."""
     current = transaction.get(Service, service.id)
     assert current is not None
-    edited = copy_of(current)
-    status, message = edited.update_status, change.message
     if change.roll_back:
-        failed_spec = current.spec
-        replicas = current.spec.mode
-        edited.spec.CopyFrom(current.previous_spec)
-        # Keep the current replica count: the user may have scaled the service during the update.
-        edited.spec.mode.CopyFrom(replicas)
-        if lost := fit_restored_routes(transaction, current, edited.spec):
-            message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
-        if lost := _drop_taken_ports(transaction, current, edited.spec):
-            message += f"; not published again, because it now belongs to others: {', '.join(lost)}"
-        note_last_route(edited, current, transaction.now_unix_ms)
-        edited.previous_spec.CopyFrom(failed_spec)
-        # Reuse the version number, so that slots the update has not reached are left alone.
-        edited.spec_version = current.previous_spec_version
-        edited.previous_spec_version = current.spec_version
-        status.started_at_unix_ms = transaction.now_unix_ms
-        status.completed_at_unix_ms = 0
-        status.is_automatic_rollback = True
-        start_trial(edited, transaction.now_unix_ms)
-        if fails_requests(current):
-            edited.trial.figures.CopyFrom(current.trial.figures)
-        edited.has_run = edited.previous_never_ran = True
+        edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
         if stack := transaction.get(Stack, service.stack_id):
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
-    status.state = change.state
-    status.message = message
+    else:
+        edited = copy_of(current)
+        edited.update_status.state, edited.update_status.message = change.state, change.message
+    status = edited.update_status
     status.unplaced_before = max(status.unplaced_before, change.unplaced_before)
     status.canary = status.canary if change.canary is None else change.canary
     if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
         status.completed_at_unix_ms = transaction.now_unix_ms
         status.ClearField("canary")
     transaction.stage(edited)
-
-
-def _drop_taken_ports(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
-    """Takes the ports that others have published since out of the spec of a rollback. Returns their names."""
-    ports = restored.endpoint.ports
-    if not ports or ports == service.spec.endpoint.ports:
-        return []
-    taken = taken_ports(transaction)
-    lost = [index for index, port in enumerate(ports) if taken.owner_of(port, service.id)]
-    names = [f"{ports[index].published_port}/{protocol_name(ports[index].protocol)}" for index in lost]
-    for index in reversed(lost):
-        del ports[index]
-    return names

@@ -16,6 +16,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
+from orch_model.services.revisions import is_waiting
 from orch_model.services.runs import node_pin
 from orch_proto.objects_pb2 import Service, Task
 
@@ -116,7 +117,9 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
             pod.append(live[name])
         elif not sharer.pending_delete:  # the node must suit a sharer that starts later too
             pod.append(task_states.new_task(sharer, slot_of(owner), task_id=sharer.id, now_ms=now_ms))
-        is_held = sharer.pending_delete or sharer.waits_for or sharer.fault or partner_of(sharer.spec.task) not in live
+        is_held = (
+            sharer.pending_delete or is_waiting(sharer) or sharer.fault or partner_of(sharer.spec.task) not in live
+        )
         if owner.id in pending and not is_held and (name not in live or live[name].id not in pending):
             missing = name
     if not missing and owner.status.state >= task_states.ASSIGNED:

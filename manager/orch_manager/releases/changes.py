@@ -1,0 +1,152 @@
+"""What a new spec or replica count does to a service: its revisions, its rollout and its wait."""
+
+from __future__ import annotations
+
+from orch_manager.releases.dependencies import start_waiting
+from orch_manager.releases.pauses import with_update_resumed
+from orch_manager.releases.promotion import with_canary_promoted
+from orch_manager.releases.revisions import revise
+from orch_manager.state.objects import copy_spec
+from orch_manager.state.routes import note_last_route
+from orch_manager.store.schema import copy_of
+from orch_model.services import effects
+from orch_model.services.canary import has_canary
+from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.releases import UNFINISHED, is_paused_by_failure
+from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.verdict import start_trial, start_trial_of_count
+from orch_proto.objects_pb2 import JobStatus, Service
+from orch_proto.options_pb2 import EFFECT_MOVES
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus
+
+
+def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False) -> Service:
+    """Returns a copy of a service with another spec."""
+    if is_standalone(service):  # a container has no revisions
+        edited = copy_of(service)
+        edited.spec.CopyFrom(spec)
+        edited.spec_version += spec.task.force_update != service.spec.task.force_update
+        return edited
+
+    spec = _without_canary_restarts(spec, service)
+    edited = revise(service, spec)
+    note_last_route(edited, service, now_ms)
+    edited.idle_since_unix_ms = 0  # only tasks can show that the change works
+    if spec.mode != service.spec.mode:
+        edited.scaled = effects.is_same_program(service.spec, spec)
+    if is_job(service):
+        return _with_changed_job(edited, service, now_ms)
+
+    _set_spec_version(edited, service)
+    edited = _with_rollout(edited, service, now_ms, is_rollback=is_rollback)
+    edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
+    replaces_tasks = effects.needs_new_tasks(service.spec, spec) and not effects.only_limits_differ(service.spec, spec)
+    if is_rollback or (has_fallback(service) and edited.revision == service.stable_revision):
+        edited.ClearField("wait")
+    elif replaces_tasks or is_waiting(service):
+        start_waiting(edited, now_ms)
+    return edited
+
+
+def with_new_run(job: Service, now_ms: int, *, accepts_stable: bool = False) -> Service:
+    """Returns a copy of a job without a schedule that runs again from the start. `accepts_stable` is that of `Wait`."""
+    edited = copy_of(job)
+    start_trial(edited, now_ms)
+    edited.spec_version += 1
+    edited.ClearField("global_nodes")
+    start_waiting(edited, now_ms, accepts_stable=accepts_stable)
+    return edited
+
+
+def _with_changed_job(edited: Service, job: Service, now_ms: int) -> Service:
+    """Starts a run if the job has no schedule. Otherwise, its runs get a candidate once that has ended its wait."""
+    if not is_scheduled(edited):
+        edited = with_new_run(edited, now_ms)
+        edited.job_status.CopyFrom(JobStatus(iteration=job.job_status.iteration))
+        edited.job_status.last_execution_unix_ms = job.job_status.last_execution_unix_ms
+    elif has_fallback(edited):
+        start_trial(edited, now_ms)
+        start_waiting(edited, now_ms)
+    elif is_waiting(edited):
+        start_waiting(edited, now_ms)  # the dependencies may have changed
+    if edited.spec.schedule != job.spec.schedule and edited.job_status.next_due_unix_ms > now_ms:
+        edited.job_status.next_due_unix_ms = 0  # a due time in the past stays, and gets its run
+    return edited
+
+
+def _set_spec_version(edited: Service, service: Service) -> None:
+    previous = service.previous
+    edited.highest_spec_version = max(service.spec_version, previous.spec_version, service.highest_spec_version)
+    if not effects.needs_new_tasks(service.spec, edited.spec):
+        return
+    if service.HasField("previous") and not effects.needs_new_tasks(previous.spec, edited.spec):
+        edited.spec_version = previous.spec_version  # slots that still run that revision keep their tasks
+    else:
+        edited.highest_spec_version += 1
+        edited.spec_version = edited.highest_spec_version
+
+
+def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback: bool) -> Service:
+    """Starts, resumes, promotes or forgets the rollout, as the change from `service` to `edited` requires."""
+    old, new = service.spec, edited.spec
+    if new.mode != old.mode:
+        start_trial_of_count(edited, now_ms)
+    if effects.needs_new_tasks(old, new) or EFFECT_MOVES in effects.lasting_effects(old, new):
+        start_trial(edited, now_ms)
+        status = UpdateStatus(
+            state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
+        )
+        status.canary = _first_stage(edited, service, is_rollback=is_rollback)
+        edited.update_status.CopyFrom(status)
+    elif is_paused_by_failure(service):
+        # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
+        if new == old or (new.update, new.rollback) != (old.update, old.rollback):
+            edited, _ = with_update_resumed(edited, now_ms)
+    elif new != old and service.update_status.state not in UNFINISHED and not is_waiting(service):
+        edited.ClearField("update_status")
+    if has_canary(edited) and (is_rollback or not new.HasField("canary")):
+        return with_canary_promoted(edited, now_ms)
+    return edited
+
+
+def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
+    """Lets a return to the stable version keep its tasks, although the canaries have been restarted."""
+    if has_canary(service) and effects.is_same_program(service.previous.spec, spec):
+        spec = copy_spec(spec)
+        spec.task.force_update = service.previous.spec.task.force_update
+    return spec
+
+
+def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> CanaryStage.ValueType:
+    """Stops the update from `service` to `edited` at canaries if it tries another program than the last that ran."""
+
+    def differs(other: ServiceSpec) -> bool:
+        restarted = copy_spec(other)
+        restarted.task.force_update = spec.task.force_update
+        return effects.needs_new_tasks(restarted, spec) and not effects.only_limits_differ(restarted, spec)
+
+    spec = edited.spec
+    if has_canary(service) and edited.spec_version == service.previous.spec_version:
+        return CanaryStage.CANARY_STAGE_WITHDRAWN
+    if is_rollback or not spec.HasField("canary") or not has_fallback(edited):
+        return CanaryStage.CANARY_STAGE_NONE
+    is_stopped = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
+    stops = differs(edited.previous.spec) and (has_canary(service) or (differs(service.spec) and not is_stopped))
+    return CanaryStage.CANARY_STAGE_STARTING if stops else CanaryStage.CANARY_STAGE_NONE
+
+
+def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
+    """Returns a copy of a replicated service or job with another number of replicas or completions."""
+    edited = copy_of(service)
+    if is_job(service):
+        edited.spec.mode.replicated_job.total_completions = replicas
+        return with_new_spec(service, edited.spec, now_ms)
+    edited.idle_since_unix_ms = 0
+    if replicas != service.spec.mode.replicated.replicas:
+        edited.spec.mode.replicated.replicas = replicas
+        edited.scaled = True
+        start_trial_of_count(edited, now_ms)
+        if edited.HasField("previous"):
+            edited.previous.spec.mode.CopyFrom(edited.spec.mode)
+    return edited

@@ -1,0 +1,196 @@
+"""Decides whether a service's dependencies are ready.
+
+The conditions of ``depends_on`` (Compose Specification) are checked at deploy time, before the first tasks of each
+version are created. A dependency that fails later blocks nothing.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+
+from orch_manager.state import task_states
+from orch_manager.store.schema import copy_of
+from orch_model.job_runs import is_between_runs
+from orch_model.services.canary import has_canary
+from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled
+from orch_model.services.releases import PAUSED, ROLLBACK_STATES
+from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
+from orch_proto.objects_pb2 import (
+    WAIT_REASON_CONDITION,
+    WAIT_REASON_PROMOTION,
+    WAIT_REASON_STOPPED_ROLLOUT,
+    Service,
+    Task,
+    Wait,
+)
+from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
+
+UNCHECKED = "waits for its dependencies"
+_CONDITION_TEXT = {
+    DependencyCondition.DEPENDENCY_CONDITION_HEALTHY: "to be healthy",
+    DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY: "to complete",
+}
+
+
+class Readiness:
+    """The slots of a dependency that have met each condition, that meet it now, and that have a failed task."""
+
+    def __init__(self, slots: Iterable[Slot] = ()) -> None:
+        #: The slots to record again before the next check.
+        self.changed = set(slots)
+        self.ready: defaultdict[int, set[Slot]] = defaultdict(set)
+        self.available: defaultdict[int, set[Slot]] = defaultdict(set)
+        #: Like `available`, but for the stable revision of a dependency that has a candidate.
+        self.stable: defaultdict[int, set[Slot]] = defaultdict(set)
+        self.failed: set[Slot] = set()
+
+    def record(self, service: Service, slot: Slot, tasks: Sequence[Task]) -> None:
+        """Replaces what is known about a slot."""
+        for group in (self.changed, self.failed, *self.ready.values(), *self.available.values(), *self.stable.values()):
+            group.discard(slot)
+        if has_fallback(service):
+            for condition in DependencyCondition.values():
+                if any(belongs_to(task, service.previous) and _meets_condition(task, condition) for task in tasks):
+                    self.stable[condition].add(slot)
+        for task in (task for task in _current_run(service, tasks) if _is_current(task, service)):
+            if task_states.has_failed(task):
+                self.failed.add(slot)
+            for condition in DependencyCondition.values():
+                if _has_met_condition(task, condition):
+                    self.ready[condition].add(slot)
+                if _meets_condition(task, condition):
+                    self.available[condition].add(slot)
+
+
+#: Looks up a service and the state of its slots by name. Returns None if it does not exist.
+ServiceLookup = Callable[[str], tuple[Service, Readiness] | None]
+
+
+def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
+    """Returns the first thing that a waiting service still has to wait for, or None if all is ready."""
+    for dependency in service.spec.depends_on:
+        found = find(dependency.service)
+        if found is None or is_scheduled(found[0]):
+            continue  # a removed dependency no longer blocks, and a scheduled one may not run for a year
+        other, slots = found
+        if service.wait.accepts_stable and _stable_revision_meets(dependency, other, slots):
+            continue
+        held = _held_rollout(other, service)
+        if held and dependency.required:
+            return held
+        if dependency.required and other.wait.reason == WAIT_REASON_PROMOTION:
+            return other.wait
+        unmet = _unmet_condition(dependency, other, slots)
+        # An optional dependency is waited for only while it may still come up by itself.
+        if unmet and (dependency.required or not (held or slots.failed)):
+            return unmet
+    return None
+
+
+def _stable_revision_meets(dependency: Dependency, other: Service, slots: Readiness) -> bool:
+    if not has_fallback(other):
+        return False
+    # Its task may have left the history, but the revision has succeeded.
+    must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+    return must_complete or is_job(other) or desired_tasks(other) == 0 or bool(slots.stable[dependency.condition])
+
+
+def _held_rollout(other: Service, service: Service) -> Wait | None:
+    """Returns a wait for a dependency whose rollout goes no further by itself."""
+    name, state = other.spec.annotations.name, other.update_status.state
+    if service.wait.accepts_stable:
+        return None
+    if state in (*PAUSED, *ROLLBACK_STATES) and _updated_since_deploy(other, service):
+        fate = "is paused" if state == UpdateState.UPDATE_STATE_PAUSED else "was rolled back"
+        return Wait(reason=WAIT_REASON_STOPPED_ROLLOUT, service=name, message=f"waits for {name}, whose update {fate}")
+    if has_canary(other):
+        return Wait(
+            reason=WAIT_REASON_PROMOTION, service=name, message=f"waits for the canary of {name} to be promoted"
+        )
+    return None
+
+
+def _unmet_condition(dependency: Dependency, other: Service, slots: Readiness) -> Wait | None:
+    condition, desired = dependency.condition, desired_tasks(other)
+    ready = len(slots.ready[condition])
+    is_available = not desired or slots.available[condition]
+    if desired is not None and ready >= desired and is_available and not is_waiting(other):
+        return None
+    message = f"waits for {dependency.service} {_CONDITION_TEXT.get(condition, 'to start')}"
+    if desired is not None and desired > 1:
+        message += f" ({ready} of {desired})"
+    return Wait(reason=WAIT_REASON_CONDITION, service=dependency.service, message=message)
+
+
+def _updated_since_deploy(other: Service, service: Service) -> bool:
+    """Returns whether the dependency's update started with or after the deploy of the waiting service."""
+    return 0 < service.wait.since_unix_ms <= other.update_status.started_at_unix_ms
+
+
+def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
+    """Filters out a slot's tasks that finished before another version ran. A restored version must run again."""
+    current = list(tasks)
+    other_ms = max((task.meta.created_at_unix_ms for task in current if not _is_current(task, service)), default=0)
+    return [task for task in current if not task_states.is_terminal(task) or task.meta.created_at_unix_ms >= other_ms]
+
+
+def _is_current(task: Task, service: Service) -> bool:
+    """Returns whether a task has the current version, or was left in place by a paused or completed update."""
+    if task.spec_version == service.spec_version:
+        return True
+    state = service.update_status.state
+    # A paused update leaves old tasks, and a global update skips nodes that accept no new tasks.
+    is_left = state in PAUSED or (is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED)
+    return is_left and task_states.should_run(task)
+
+
+def _has_met_condition(task: Task, condition: DependencyCondition.ValueType) -> bool:
+    """Returns whether a task has ever met the condition, so that a later crash loop does not block dependents."""
+    if task_states.is_completed_job(task):
+        return True
+    if condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
+        return task.status.state == task_states.COMPLETE
+    # A task with a health check is RUNNING when it is healthy, and STARTING before that.
+    was_started = condition == DependencyCondition.DEPENDENCY_CONDITION_STARTED and bool(
+        task.status.container.started_at_unix_ms
+    )
+    return was_started or task.status.state == task_states.RUNNING or bool(task.running_since_unix_ms)
+
+
+def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bool:
+    """Returns whether a task meets the condition now or has completed."""
+    is_up = task_states.should_run(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
+    return _has_met_condition(task, condition) and (is_up or task.status.state == task_states.COMPLETE)
+
+
+def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False) -> None:
+    """Holds back the latest revision, or a job's run, until the orchestrator has checked its dependencies."""
+    service.ClearField("wait")
+    if is_scheduled(service) and not has_fallback(service):
+        if is_between_runs(service):
+            return
+        accepts_stable = True
+    if service.spec.depends_on:
+        service.wait.CopyFrom(Wait(message=UNCHECKED, since_unix_ms=now_ms, accepts_stable=accepts_stable))
+
+
+def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
+    """Returns a copy of a service that waits for `found`, or whose wait is over."""
+    edited = copy_of(service)
+    if found is None:
+        edited.ClearField("wait")
+        if edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
+            edited.update_status.started_at_unix_ms = now_ms  # the wait does not count towards the rollout
+            edited.idle_since_unix_ms = 0
+    # Before the conversion only the message is stored, so comparing more would repeat this write for ever.
+    elif found.message != service.wait.message:
+        edited.wait.reason, edited.wait.service, edited.wait.message = found.reason, found.service, found.message
+        edited.wait.since_unix_ms = service.wait.since_unix_ms or now_ms
+    return edited
+
+
+def restarts_with(dependencies: Iterable[Dependency], replaced: Iterable[str]) -> bool:
+    """Returns whether a dependency with ``restart: true`` gets new tasks."""
+    names = set(replaced)
+    return any(dependency.restart and dependency.service in names for dependency in dependencies)

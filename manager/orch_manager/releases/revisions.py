@@ -1,0 +1,155 @@
+"""Makes the revisions of a service, and decides which earlier one it keeps.
+
+- A change of the program (all that replaces, resizes or moves tasks) makes a candidate.
+- A second candidate replaces the first, and never the stable revision.
+- A change in place to the stable revision makes a revision that is stable at once, since it takes over running tasks.
+- Settings and routes make no revision. If they change after a release has succeeded, they survive its rollback.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_manager.state.objects import copy_spec
+from orch_manager.state.routes import drop_what_needs_routes
+from orch_manager.store.schema import copy_of
+from orch_model.ingress.syntax import route_name
+from orch_model.services import effects
+from orch_model.services.modes import desired_tasks
+from orch_model.services.releases import UNFINISHED
+from orch_model.services.revisions import has_fallback, is_stable, is_waiting
+from orch_proto.objects_pb2 import (
+    CAUSE_RESTARTING,
+    RELEASE_OUTCOME_FAILED,
+    RELEASE_OUTCOME_MONITORED,
+    RELEASE_OUTCOME_PAUSED,
+    RELEASE_OUTCOME_SUCCEEDED,
+    RELEASE_OUTCOME_SUPERSEDED,
+    ReleaseOutcome,
+    Revision,
+    Service,
+)
+from orch_proto.options_pb2 import EFFECT_REROUTES
+from orch_proto.specs_pb2 import ServiceSpec
+
+_CARRIED_OVER: Final = effects.SETTINGS | {EFFECT_REROUTES}
+
+
+def revise(service: Service, spec: ServiceSpec) -> Service:
+    """Returns a copy of a service with a new spec, and with the revisions that follow from that."""
+    old, edited = service.spec, copy_of(service)
+    is_new_program = not effects.is_same_program(old, spec)
+    if is_new_program and _counts_as_succeeded(service):
+        edited.stable_revision = service.revision
+    has_succeeded = is_stable(service) or _is_monitored(service)
+
+    if is_new_program and has_fallback(edited) and effects.is_same_program(service.previous.spec, spec):
+        return_to_stable(edited)
+    elif is_new_program:
+        _add_candidate(edited)
+    elif _is_rollback_step(old, spec) and has_succeeded and service.update_status.state not in UNFINISHED:
+        _replace_in_place(edited)
+    elif service.HasField("previous") and _is_rollback_step(service.previous.spec, old):
+        if has_succeeded:  # otherwise the change is part of the candidate
+            _carry_over(old, spec, edited.previous.spec)
+    elif spec != old and spec.task.force_update == old.task.force_update:
+        # There is no earlier program, so a rollback may as well undo this change, as it does in Swarm.
+        _replace_in_place(edited)
+    edited.spec.CopyFrom(spec)
+    return edited
+
+
+def return_to_stable(service: Service) -> None:
+    """Gives up the candidate of an editable service. The caller then restores the spec and `spec_version`."""
+    _keep_as_previous(service, RELEASE_OUTCOME_SUPERSEDED)
+    service.revision = service.stable_revision
+
+
+def forget_previous(service: Service) -> None:
+    """Removes the previous revision from an editable service."""
+    if has_fallback(service):
+        service.ClearField("stable_revision")
+    service.ClearField("previous")
+
+
+def _is_monitored(service: Service) -> bool:
+    return service.outcome == RELEASE_OUTCOME_MONITORED and desired_tasks(service) != 0
+
+
+def _counts_as_succeeded(service: Service) -> bool:
+    """Returns whether a candidate that is replaced before its verdict becomes the stable revision all the same."""
+    if _is_monitored(service):
+        return True  # its deploy has reported success
+    is_first = not service.HasField("previous") or effects.is_same_program(service.previous.spec, service.spec)
+    # Swarm's clients create a service, update it at once, and expect to be able to return.
+    has_failed = service.outcome in (RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED)
+    return is_first and not (has_failed or is_waiting(service) or service.trial.cause == CAUSE_RESTARTING)
+
+
+def _add_candidate(service: Service) -> None:
+    number = _next_number(service)
+    if is_stable(service):
+        _keep_as_previous(service, RELEASE_OUTCOME_SUCCEEDED)
+    elif not has_fallback(service):
+        # Without a stable revision, keep the one whose tasks may still serve. A waiting candidate has none.
+        if is_waiting(service) and service.HasField("previous"):
+            service.previous.outcome = RELEASE_OUTCOME_SUPERSEDED
+        else:
+            _keep_as_previous(service, RELEASE_OUTCOME_SUPERSEDED)
+    service.revision = number
+
+
+def _replace_in_place(service: Service) -> None:
+    number = _next_number(service)
+    _keep_as_previous(service, RELEASE_OUTCOME_SUCCEEDED)
+    if service.HasField("stable_revision"):
+        service.stable_revision = number
+    service.revision = number
+
+
+def _next_number(service: Service) -> int:
+    return max(service.revision, service.previous.number) + 1
+
+
+def _keep_as_previous(service: Service, outcome: ReleaseOutcome.ValueType) -> None:
+    latest = Revision(number=service.revision, spec_version=service.spec_version, spec=service.spec, outcome=outcome)
+    service.previous.CopyFrom(latest)
+
+
+def _is_rollback_step(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Returns whether two specs differ in more than what `_carry_over` keeps."""
+    return bool(effects.lasting_effects(old, new) - _CARRIED_OVER)
+
+
+def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
+    """Repeats a change of settings or routes in the rollback target, so that it stays."""
+    for path, effect in effects.changes(old, new).items():
+        # Labels and routes are merged entry by entry, because the release may have changed other entries.
+        if path == "annotations":
+            _carry_over_labels(old, new, target)
+        elif path == "endpoint.routes":
+            _carry_over_routes(old, new, target)
+        elif effect in _CARRIED_OVER:
+            effects.copy_field(new, target, path)
+    drop_what_needs_routes(target)
+
+
+def _carry_over_labels(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
+    before, after, labels = old.annotations.labels, new.annotations.labels, target.annotations.labels
+    labels.update({key: value for key, value in after.items() if before.get(key) != value})
+    for key in before.keys() - after.keys():
+        labels.pop(key, None)
+
+
+def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
+    """Keeps the target's own port where the release changed it, because that belongs to the program."""
+    before, after, routes = (
+        {route_name(route): route for route in copy_spec(spec).endpoint.routes} for spec in (old, new, target)
+    )
+    ports = {route.port: routes[name].port for name, route in before.items() if name in routes and routes[name].port}
+    for name, route in after.items():
+        if route != before.get(name):
+            route.port = route.port and ports.get(route.port, route.port)
+            routes[name] = route
+    del target.endpoint.routes[:]
+    target.endpoint.routes.extend(route for name, route in routes.items() if name in after or name not in before)

@@ -1,0 +1,93 @@
+"""Returns a service to its previous revision, by hand or as the failure action of a rollout.
+
+A rollback is a rollout with the settings of ``rollback_config``. It waits for no dependency, stops at no canary, and
+keeps the replica count. Slots that still run the restored revision keep their tasks.
+"""
+
+from __future__ import annotations
+
+from orch_manager.releases.revisions import return_to_stable
+from orch_manager.state.containers import taken_ports
+from orch_manager.state.objects import copy_spec
+from orch_manager.state.routes import fit_restored_routes, note_last_route
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_model.network.published_ports import protocol_name
+from orch_model.services import effects
+from orch_model.services.releases import (
+    ROLLBACK_STATES,
+    fails_requests,
+)
+from orch_model.services.revisions import can_roll_back
+from orch_model.services.verdict import start_trial
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import UpdateState
+from orch_rpc.errors import FailedPrecondition
+
+
+def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
+    """Returns the spec that a rollback by hand restores. The replica count is kept unless it is the only difference.
+
+    Raises:
+        FailedPrecondition: no earlier revision has succeeded, or this would undo a rollback and `force` is not set.
+    """
+    if not service.HasField("previous"):
+        raise FailedPrecondition(what, "there is no previous specification to roll back to")
+    if service.update_status.state in ROLLBACK_STATES and not force:
+        reason = "it has been rolled back already, so another rollback would restore the abandoned version"
+        raise FailedPrecondition(what, reason, "deploy the version that you want")
+    if not can_roll_back(service):
+        raise FailedPrecondition(what, "its previous version never ran", "deploy the version that you want")
+    spec = copy_spec(service.previous.spec)
+    if effects.is_same_program(spec, service.spec):
+        spec.task.force_update = service.spec.task.force_update  # a restart cannot be undone
+    spec.mode.CopyFrom(service.spec.mode)
+    if spec == service.spec:
+        spec.mode.CopyFrom(service.previous.spec.mode)
+    return spec
+
+
+def note_requested_rollback(edited: Service, now_ms: int) -> None:
+    """Makes the rollout of an editable service, which has got its `rollback_spec`, a rollback."""
+    status = edited.update_status
+    status.state, status.started_at_unix_ms = UpdateState.UPDATE_STATE_ROLLBACK_STARTED, now_ms
+    status.message, status.paused_by = "rollback requested", ""
+
+
+def with_automatic_rollback(reader: StoreReader, service: Service, message: str, now_ms: int) -> Service:
+    """Returns a copy of a service that returns to its stable revision. `message` says why.
+
+    Nobody could be refused here, so it goes without the routes and ports that others have taken since.
+    """
+    edited = copy_of(service)
+    return_to_stable(edited)
+    edited.spec.CopyFrom(service.previous.spec)
+    edited.spec.mode.CopyFrom(service.spec.mode)
+    edited.spec_version = service.previous.spec_version
+    if lost := fit_restored_routes(reader, service, edited.spec):
+        message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
+    if lost := _drop_taken_ports(reader, service, edited.spec):
+        message += f"; not published again, because it now belongs to others: {', '.join(lost)}"
+    note_last_route(edited, service, now_ms)
+    start_trial(edited, now_ms)
+    if fails_requests(service):
+        edited.trial.figures.CopyFrom(service.trial.figures)
+    status = edited.update_status
+    status.state, status.message = UpdateState.UPDATE_STATE_ROLLBACK_STARTED, message
+    status.started_at_unix_ms, status.completed_at_unix_ms = now_ms, 0
+    status.is_automatic_rollback = True
+    return edited
+
+
+def _drop_taken_ports(reader: StoreReader, service: Service, restored: ServiceSpec) -> list[str]:
+    """Takes the ports that others have published since out of the spec of a rollback. Returns their names."""
+    ports = restored.endpoint.ports
+    if not ports or ports == service.spec.endpoint.ports:
+        return []
+    taken = taken_ports(reader)
+    lost = [index for index, port in enumerate(ports) if taken.owner_of(port, service.id)]
+    names = [f"{ports[index].published_port}/{protocol_name(ports[index].protocol)}" for index in lost]
+    for index in reversed(lost):
+        del ports[index]
+    return names

@@ -1,0 +1,178 @@
+"""Decides which revision a slot gets. Scaling, waking, healing and draining only decide which slots need a task.
+
+- While a candidate waits for a dependency, the stable revision has all slots.
+- At the canary stage and in a pause, it has those that the candidate has not reached.
+- During a rollout, it keeps those until a task of the candidate has passed. New tasks then get the candidate.
+- It never returns to a slot whose volume a candidate has taken over, which may have converted the files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from orch_manager.state import task_states
+from orch_model.services.canary import canary_count, exclusive_volume, has_canary
+from orch_model.services.modes import Slot, is_job, monitor_ms
+from orch_model.services.pods import keeps_partner, partner_of
+from orch_model.services.releases import has_candidate
+from orch_model.services.restart import EXIT_STATES
+from orch_model.services.revisions import (
+    AnyRevision,
+    belongs_to,
+    has_fallback,
+    is_stable,
+    is_waiting,
+    without_candidate,
+)
+from orch_model.services.slots import is_unplaced
+from orch_model.services.verdict import MAY_COMPLETE
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import (
+    HEALTH_STATE_HEALTHY,
+    RESTART_CONDITION_NONE,
+    UPDATE_STATE_PAUSED,
+    UPDATE_STATE_UPDATING,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """How far a candidate has come."""
+
+    #: The service's tasks, including finished ones.
+    tasks: Mapping[Slot, Sequence[Task]]
+    #: While the rollout `is_held`, the slots that the candidate has. Otherwise None.
+    candidate_slots: set[Slot] | None
+    #: See `is_in_first_batch`.
+    is_in_first_batch: bool
+
+
+def revision_for(slot: Slot, service: Service, reach: Reach) -> AnyRevision | None:
+    """Returns the revision of a slot's next task: `service` for the latest, `service.previous`, or None for no task."""
+    if is_waiting(service):
+        return _revision_while_waiting(slot, service, reach.tasks.get(slot, ()))
+    if reach.candidate_slots is not None:
+        return service if slot in reach.candidate_slots else service.previous
+    if reach.is_in_first_batch and _is_still_stable(slot, service, reach):
+        return service.previous
+    return service
+
+
+def serving_service(service: Service) -> Service:
+    """Returns a service without its candidate while that waits, and otherwise as it is."""
+    return without_candidate(service) if _previous_serves(service) else service
+
+
+def is_held(service: Service) -> bool:
+    """Returns whether a rollout has begun but must not spread, and the stable revision has the other slots."""
+    is_stopped = has_canary(service) or service.update_status.state == UPDATE_STATE_PAUSED
+    return is_stopped and shares_slots(service)
+
+
+def shares_slots(service: Service) -> bool:
+    """Returns whether both the stable revision and a candidate can get tasks."""
+    return has_candidate(service) and not is_waiting(service) and keeps_partner(service)
+
+
+def is_in_first_batch(service: Service, tasks: Iterable[Task], now_ms: int) -> bool:
+    """Returns whether a candidate has begun to replace the stable revision, and none of these tasks has passed."""
+    if not shares_slots(service) or partner_of(service.spec.task):
+        return False
+    new = (task for task in tasks if task_states.is_serving(task) and belongs_to(task, service))
+    return all(now_ms < monitored_until_ms(task, service) for task in new)
+
+
+def monitored_until_ms(task: Task, service: Service) -> int:
+    """Returns when a running task has shown that its revision does not crash early, or 0 if that is known already."""
+    is_rollback = service.update_status.state != UPDATE_STATE_UPDATING
+    if is_rollback or task.status.health.state == HEALTH_STATE_HEALTHY:
+        return 0
+    return task.running_since_unix_ms + monitor_ms(service.spec.update)
+
+
+def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:
+    """Returns the slots of a candidate whose rollout `is_held`. `tasks` has every slot that may be chosen."""
+    lost = [slot for slot in sorted(tasks) if is_lost(slot, service)]
+    reached, others = [], []
+    for slot in sorted(tasks.keys() - lost):
+        if _has_reached(service, tasks[slot]):
+            reached.append(slot)
+            continue
+        # The canaries of an abandoned revision go first, then the slots that have the least to lose.
+        # In a slot without a node, a canary would never start.
+        live = [task for task in tasks[slot] if task_states.should_run(task)]
+        runs_stable = all(task.spec_version == service.previous.spec_version for task in live)
+        others.append((runs_stable, all(map(is_unplaced, live)), any(map(task_states.is_serving, live)), slot))
+    if service.update_status.state == UPDATE_STATE_PAUSED:
+        return {*lost, *reached}
+    ranked = [*lost, *reached, *(rank[-1] for rank in sorted(others))]
+    canaries, _ = canary_count(service, replicas)
+    return set(ranked[: max(canaries, len(lost))])
+
+
+def is_lost(slot: Slot, service: Service) -> bool:
+    """Returns whether a candidate has taken over the volumes of a slot."""
+    return str(slot) in service.previous.lost_slots
+
+
+def takes_volumes(slot: Slot, service: Service) -> bool:
+    """Returns whether a new task of the latest revision makes a slot one that `is_lost`."""
+    is_new_program = has_fallback(service) and service.spec_version != service.previous.spec_version
+    return (
+        is_new_program and not is_job(service) and bool(exclusive_volume(service.spec)) and not is_lost(slot, service)
+    )
+
+
+def is_recent(task: Task, service: Service) -> bool:
+    """Returns False for the history of earlier rollouts, which may have had the same revision."""
+    is_over = task_states.is_stopped(task) and not task_states.should_run(task)
+    return not is_over or task.status.timestamp_unix_ms >= service.update_status.started_at_unix_ms
+
+
+def _previous_serves(service: Service) -> bool:
+    return is_waiting(service) and service.HasField("previous") and not is_stable(service) and keeps_partner(service)
+
+
+def _revision_while_waiting(slot: Slot, service: Service, tasks: Sequence[Task]) -> AnyRevision | None:
+    revision: AnyRevision = service.previous if _previous_serves(service) else service
+    if revision is not service and is_lost(slot, service):
+        return None
+    last = task_states.newest(tasks)
+    if last is not None and last.spec_version != revision.spec_version and _has_run_once(last):
+        return None  # such as a migration, which must neither start early nor go back
+    if any(map(task_states.should_run, tasks)):
+        return revision
+    # Only a revision that has succeeded may start in further slots.
+    return revision if is_stable(service) or (has_fallback(service) and revision is not service) else None
+
+
+def _has_run_once(task: Task) -> bool:
+    has_ended = task.status.state in EXIT_STATES and task.desired_state <= task_states.SHUTDOWN
+    is_final = task.spec.restart.condition == RESTART_CONDITION_NONE or task.status.state == task_states.COMPLETE
+    return has_ended and is_final and task.spec.restart.condition in MAY_COMPLETE
+
+
+def _has_reached(service: Service, tasks: Sequence[Task]) -> bool:
+    """Returns whether the candidate has a live task in a slot, or had the last one."""
+    if live := [task for task in tasks if task_states.should_run(task)]:
+        return any(belongs_to(task, service) for task in live)
+    last = task_states.newest(tasks)
+    if last is None or last.desired_state != task_states.SHUTDOWN:
+        return False
+    return belongs_to(last, service) and is_recent(last, service)
+
+
+def _is_still_stable(slot: Slot, service: Service, reach: Reach) -> bool:
+    """Returns whether a slot is one of the stable revision's, and the rollout has yet to begin with it."""
+    tasks = [task for task in reach.tasks.get(slot, ()) if task.desired_state < task_states.REMOVE]
+    if is_lost(slot, service):
+        return False
+    if tasks:
+        live = [task for task in tasks if task_states.should_run(task)]
+        return bool(live) and all(belongs_to(task, service.previous) for task in live)
+    # The slots that the release itself adds are the candidate's, and so are those of a service that was stopped.
+    if isinstance(slot, str) or slot > service.previous.spec.mode.replicated.replicas:
+        return False
+    others = (task for own in reach.tasks.values() for task in own if task_states.should_run(task))
+    return bool(service.previous.spec.idle_after_ms) or any(belongs_to(task, service.previous) for task in others)

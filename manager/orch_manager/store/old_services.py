@@ -1,0 +1,64 @@
+"""Translates between the revisions of a service and the fields that 0.1.0 has instead.
+
+Managers of both versions share one log during an upgrade, and 0.1.0 stops at a record that changes a field that it does
+not know. Until the state is converted, the log therefore has only the old fields, and they decide the new ones.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_manager.store.schema import copy_of
+from orch_model.services import effects
+from orch_model.services.revisions import can_roll_back, is_stable
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_SUPERSEDED, Service
+
+OLD_FIELDS: Final = (
+    "previous_spec",
+    "previous_spec_version",
+    "previous_never_ran",
+    "has_run",
+    "waits_for",
+    "waits_since_unix_ms",
+)
+_NEW_FIELDS: Final = ("revision", "stable_revision", "previous", "wait", "trial")
+
+
+def without_new_fields(service: Service) -> Service:
+    """Returns a copy of an unconverted service as a manager of 0.1.0 has it."""
+    old = copy_of(service)
+    for name in _NEW_FIELDS:
+        old.ClearField(name)
+    return old
+
+
+def from_old_form(old: Service) -> Service:
+    """Returns a copy with the new fields that the old ones imply. Those stay, since later records build on them."""
+    service = without_new_fields(old)
+    service.revision = 1
+    if old.HasField("previous_spec"):
+        service.revision, service.previous.number = 2, 1
+        service.previous.spec.CopyFrom(old.previous_spec)
+        service.previous.spec_version = old.previous_spec_version
+        service.previous.outcome = RELEASE_OUTCOME_SUPERSEDED if old.previous_never_ran else RELEASE_OUTCOME_SUCCEEDED
+    if old.has_run:
+        service.stable_revision = service.revision
+    elif can_roll_back(service) and not effects.is_same_program(old.previous_spec, old.spec):
+        service.stable_revision = service.previous.number
+    if old.waits_for:
+        service.wait.message, service.wait.since_unix_ms = old.waits_for, old.waits_since_unix_ms
+    return service
+
+
+def to_old_form(service: Service) -> Service:
+    """Returns a copy that says with the old fields what the new ones say."""
+    old = without_new_fields(service)
+    for name in OLD_FIELDS:
+        old.ClearField(name)
+    if service.HasField("previous"):
+        old.previous_spec.CopyFrom(service.previous.spec)
+        old.previous_spec_version = service.previous.spec_version
+        old.previous_never_ran = not can_roll_back(service)
+    old.has_run = is_stable(service)
+    old.waits_for, old.waits_since_unix_ms = service.wait.message, service.wait.since_unix_ms
+    return old
