@@ -11,6 +11,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from orch_manager.state import queries
 from orch_manager.state.owners import OWNED_KINDS, all_teams, may_join, owner_by_name, owner_of, team_of
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.state.volume_copies import volume_sources
@@ -26,7 +27,7 @@ from orch_model.access.teams import ADMINISTRATORS, describe_owner, name_owner
 from orch_model.images.image_mounts import all_images
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
-from orch_model.services.modes import is_standalone, mention
+from orch_model.services.modes import mention
 from orch_model.services.pods import partner_of
 from orch_model.services.secret_variables import secret_references
 from orch_model.volumes.anonymous import creator_key
@@ -250,7 +251,7 @@ def volume_owner(reader: StoreReader, name: str) -> str:
         return owner_by_name(reader, Volume, name)
     if creator := reader.get(Service, key) or reader.get(Task, key):
         return creator.team
-    containers = (item for item in reader.all(Service) if item.team and is_standalone(item))
+    containers = (item for item in queries.containers(reader) if item.team)
     return next((item.team for item in containers if name in volume_sources(item.spec.task)), ADMINISTRATORS)
 
 

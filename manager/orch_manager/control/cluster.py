@@ -22,6 +22,7 @@ from orch_manager.errors import explain, sees_datastore
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
+from orch_manager.state import queries
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
@@ -30,11 +31,10 @@ from orch_manager.store.store import Store
 from orch_manager.upgrade.findings import upgrade_findings
 from orch_model.compatibility import is_converted
 from orch_model.nodes import node_problems, node_status
-from orch_model.services.modes import is_standalone
 from orch_model.volumes.copies import must_keep
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Network, Node, Stack, Volume, VolumeCopy
 from orch_rpc import backups
 from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
@@ -205,7 +205,7 @@ class ClusterApi:
     def _with_objects(self, response: control.ClusterInfoResponse) -> control.ClusterInfoResponse:
         nodes = self._store.all(Node)
         response.stacks = len(self._store.all(Stack))
-        response.services = sum(not is_standalone(service) for service in self._store.all(Service))
+        response.services = len(queries.services(self._store))
         faulted = [item for item in faulted_objects(self._store) if is_visible(self._store, item)]
         response.warnings.extend(
             f"{label_of(type(item))} {name_of(item)} is faulted: {item.fault}" for item in faulted[:_FAULT_WARNINGS]

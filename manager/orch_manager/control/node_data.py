@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.state import task_states
+from orch_manager.state import queries, task_states
 from orch_manager.state.volume_copies import (
     CURRENT,
     LEFT_BEHIND,
@@ -142,9 +142,9 @@ def _dependents(reader: StoreReader, node: Node, *, with_containers: bool) -> di
         return {}
     nodes = NodeSet()  # only tasks without a node need it filled
     found: dict[str, set[str]] = {}
-    for service in reader.all(Service):
-        is_left_out = service.pending_delete or (is_standalone(service) and not with_containers)
-        if is_left_out or not stays_with_volumes(service.spec.task):
+    services = reader.all(Service) if with_containers else queries.services(reader)
+    for service in services:
+        if service.pending_delete or not stays_with_volumes(service.spec.task):
             continue
         for task in filter(task_states.should_run, reader.find(Task, service_id=service.id)):
             volumes = held.intersection(local_volumes(task)) if task.node_id in ("", node.id) else None

@@ -77,6 +77,16 @@ def labels_of(item: StoreObject) -> Mapping[str, str]:
     return item.annotations.labels if isinstance(item, Stack) else item.spec.annotations.labels
 
 
+def services(reader: StoreReader) -> list[Service]:
+    """Returns the services, without those that store a standalone container."""
+    return reader.find(Service, standalone=False)
+
+
+def containers(reader: StoreReader) -> list[Service]:
+    """Returns the standalone containers. Each is stored as a service with one slot."""
+    return reader.find(Service, standalone=True)
+
+
 def _summarize(root: RootCa) -> None:
     if root.certificate_digest:
         root.summary.subject_der, root.summary.public_key_der = subject_and_key(root.certificate_pem)
@@ -212,6 +222,8 @@ def _matches(reader: StoreReader, key: str, values: set[str], item: StoreObject)
 
 #: The filters whose values are tried one by one.
 _SEARCHES: Final = ("name", "label", "node.label")
+#: The filters that also select the services that store containers.
+_CONTAINER_FILTERS: Final = ("service", "faulted")
 _KEYS: Final = (
     "id", "name", "label", "node.label", "stack", "service", "node", "desired-state", "mode", "role",
     "membership", "driver", "removing", "faulted",
@@ -237,6 +249,8 @@ def candidates(reader: StoreReader, kind: Kind, filters: Iterable[Filter]) -> li
     for key in ("id", "service") if kind is Service else ("id",):
         if key in desired and all(found := [reader.get(kind, value) for value in desired[key]]):
             return found
+    if kind is Service and desired.keys().isdisjoint(_CONTAINER_FILTERS):
+        return services(reader)
     if kind is not Task:
         return reader.all(kind)
     for key, owner, index in (("service", Service, "service_id"), ("node", Node, "node_id")):
@@ -244,8 +258,8 @@ def candidates(reader: StoreReader, kind: Kind, filters: Iterable[Filter]) -> li
             return [task for each in ids for task in reader.find(Task, **{index: each})]
     if values := desired.get("stack"):
         # A service can belong to a stack by its label alone.
-        services = [each.id for each in reader.all(Service) if _matches(reader, "stack", values, each)]
-        lists = [reader.find(Task, service_id=key) for key in services]
+        service_ids = [each.id for each in reader.all(Service) if _matches(reader, "stack", values, each)]
+        lists = [reader.find(Task, service_id=key) for key in service_ids]
         lists += [reader.find(Task, stack_id=key) for key in values]
         return list({task.id: task for tasks in lists for task in tasks}.values())
     if desired.get("desired-state") == {"running"}:
@@ -280,7 +294,7 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     desired = _values_by_key(filters)
 
     def matches(item: StoreObject) -> bool:
-        if isinstance(item, Service) and is_standalone(item) and desired.keys().isdisjoint(("service", "faulted")):
+        if isinstance(item, Service) and is_standalone(item) and desired.keys().isdisjoint(_CONTAINER_FILTERS):
             return False
         return all(_matches(reader, key, values, item) for key, values in desired.items())
 

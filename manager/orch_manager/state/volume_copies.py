@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from orch_manager.state import task_states
+from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -126,8 +126,7 @@ def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
 
 def _has_only_global_users(reader: StoreReader, volume: str) -> bool:
     """Considers the services, whose tasks may not have started, and the replicas, whose services may be gone."""
-    services = (service for service in reader.all(Service) if not is_standalone(service))
-    users = [service for service in services if volume in volume_sources(service.spec.task)]
+    users = [service for service in queries.services(reader) if volume in volume_sources(service.spec.task)]
     slots = {slot for copy in copies_of(reader, volume) for entry in copy.replicas for slot in entry.slots}
     return bool(users or slots) and all(map(is_global, users)) and slots <= {0}
 

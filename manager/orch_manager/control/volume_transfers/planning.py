@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.state import task_states
+from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_deletable, require_room
@@ -257,9 +257,9 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
 
 
 def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
-    for service in reader.all(Service):
+    for service in queries.services(reader):
         example = task_states.new_task(service, 1, task_id="", now_ms=0)
-        if not is_standalone(service) and set(local_volumes(example)).intersection(volumes):
+        if set(local_volumes(example)).intersection(volumes):
             yield example
 
 
