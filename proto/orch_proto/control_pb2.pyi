@@ -404,10 +404,13 @@ class ObjectChange(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
+    REMARK_FIELD_NUMBER: _builtins.int
     change: Global___ChangeKind.ValueType
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
     name: _builtins.str
+    remark: _builtins.str
+    """For people: when or how the change takes effect, if that is not obvious."""
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldChange]: ...
     def __init__(
@@ -418,10 +421,11 @@ class ObjectChange(_message.Message):
         id: _builtins.str = ...,
         name: _builtins.str = ...,
         fields: _abc.Iterable[Global___FieldChange] | None = ...,
+        remark: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "fields", b"fields", "id", b"id", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "fields", b"fields", "id", b"id", "kind", b"kind", "name", b"name", "remark", b"remark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

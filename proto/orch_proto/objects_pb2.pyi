@@ -1948,6 +1948,7 @@ class StackVersion(_message.Message):
     CONFIG_IDS_FIELD_NUMBER: _builtins.int
     RESTORED_VERSION_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    KEEPS_RETIRING_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     source: _builtins.str
     """The merged stack file. Never contains secrets."""
@@ -1958,6 +1959,8 @@ class StackVersion(_message.Message):
     restored_version: _builtins.int
     """Rollbacks only: the version that was restored, and the ApplyStackRequest.request_id."""
     request_id: _builtins.str
+    keeps_retiring: _builtins.bool
+    """A user has removed or rolled back a service since the deploy, so success does not remove the retiring services."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec:
         """All objects of the stack after the deploy. Images are pinned, and secrets and configs have no data."""
@@ -1982,10 +1985,11 @@ class StackVersion(_message.Message):
         config_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         restored_version: _builtins.int = ...,
         request_id: _builtins.str = ...,
+        keeps_retiring: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,8 +47,12 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
             if any(field.path == "update" for field in change.fields):
                 note = " (resuming its paused update)"
             verb = "Reusing" if _is_reused(change) else _VERBS[change.change]
-            lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{note}")
+            lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{note}{_remark(change)}")
     return lines
+
+
+def _remark(change: ObjectChange) -> str:
+    return f" ({change.remark})" if change.remark else ""
 
 
 def _is_reused(change: ObjectChange) -> bool:
@@ -76,7 +80,7 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
         mark, word = _MARKS.get(change.change, ("?", "change"))
         kind = enum_word(ObjectKind, change.kind)
         word = "new content" if change.change == CHANGE_KIND_REPLACE and kind != "service" else word
-        lines.append(f"{mark} {kind} {change.name}: {'reuse' if _is_reused(change) else word}")
+        lines.append(f"{mark} {kind} {change.name}: {'reuse' if _is_reused(change) else word}{_remark(change)}")
         for field in change.fields:
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""
             lines.append(f"    {field.path}: {field.old_value or '(none)'} -> {field.new_value or '(none)'}{suffix}")

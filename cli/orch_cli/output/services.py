@@ -43,6 +43,7 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
     notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
     notes += ["idle"] if service.idle_since_unix_ms else []
     notes = [f"{counted.up_to_date} canary"] if has_canary(service) and not is_waiting(service) else notes
+    notes += ["retiring"] if service.is_retiring else []
     notes += [f"{counted.stopping} stopping"] if counted.stopping else []
     notes += [f"{counted.unreachable} unreachable"] if counted.unreachable else []
     notes += [_PAUSES[service.update_status.state]] if service.update_status.state in _PAUSES else []

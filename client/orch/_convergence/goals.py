@@ -18,12 +18,13 @@ from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
 from orch_model.services.moves import ARRIVING, QUEUED, describe, is_moving
+from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.control_pb2 import PlannedMove
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Task
 from orch_proto.types_pb2 import (
     TASK_STATE_REMOVE,
     TASK_STATE_RUNNING,
@@ -57,11 +58,10 @@ class Goal:
             ServiceProgress(name, 0, 0, 0, ServiceConvergence.FAILED, "it has been removed")
             for name in self._names.difference(each.name for each in found)
         ]
-        found += [
-            evaluate_removal(service, state.tasks_of(service.id), state.down)
-            for service in state.services.values()
-            if service.id in self._removed or service.stack_id in self._removed
-        ]
+        removed = [each for each in state.services.values() if self._removed & {each.id, each.stack_id}]
+        if removed and not _is_about_to_succeed(state, found):
+            removed = [each for each in removed if each.pending_delete or not each.is_retiring]
+        found += [evaluate_removal(service, state.tasks_of(service.id), state.down) for service in removed]
         return sorted(found, key=lambda each: each.name)
 
     def concerns(self, task: Task) -> bool:
@@ -200,6 +200,13 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
         if not is_standalone(task)
         and (is_on_node(task) or (task.slot and task.status.state == TASK_STATE_SHUTDOWN and not is_replaced(task)))
     }
+
+
+def _is_about_to_succeed(state: StackState, awaited: Sequence[ServiceProgress]) -> bool:
+    """Returns whether the leader will remove the retiring services of a stack without further help."""
+    outcomes = {service.outcome for service in state.services.values() if is_in_release(service)}
+    has_converged = all(each.verdict is ServiceConvergence.CONVERGED for each in awaited)
+    return has_converged and outcomes <= {RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED}
 
 
 def _refills_slots(service: Service) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import can_roll_back, has_fallback
 from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
@@ -64,6 +65,11 @@ def request_failure(service: Service) -> str:
         f"the new version failed {figures.errors} of {figures.requests} requests, "
         f"and the stable version {figures.stable_errors} of {figures.stable_requests}"
     )
+
+
+def is_in_release(service: Service) -> bool:
+    """Returns whether a service counts for the verdict on its stack."""
+    return not (service.pending_delete or service.is_retiring or is_standalone(service))
 
 
 def version_has_run(version: StackVersion) -> bool:

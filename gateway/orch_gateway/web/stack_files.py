@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from orch import Client, LoadedStack, NameSource, Problem, ResourceExhausted, StackFileError
 from orch_compose.syntax.nodes import Mark
-from orch_model.services.modes import is_standalone
+from orch_model.services.releases import is_in_release
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Stack
 from orch_proto.specs_pb2 import StackSpec
@@ -30,7 +30,7 @@ async def running_spec(client: Client, stack: Stack) -> StackSpec:
     del spec.services[:]
     names = {network.id: network.spec.annotations.name for network in await client.networks.list()}
     for service in sorted(await client.services.list(stack=stack.id), key=lambda item: item.spec.annotations.name):
-        if service.stack_id == stack.id and not service.pending_delete and not is_standalone(service):
+        if service.stack_id == stack.id and is_in_release(service):
             for attachment in service.spec.task.networks:
                 attachment.target = names.get(attachment.target, attachment.target)
             spec.services.append(service.spec)

@@ -170,7 +170,7 @@ def admit_services(
             secret = request.new_secrets.get(use.secret_id) or reader.get(Secret, use.secret_id) or Secret()
             if problem := data_problem(use, secret.spec.data):
                 raise InvalidArgument(what, problem)
-    _check_networks(reader, writes, networks, what)
+    _check_networks(reader, writes, networks, request.pruned, what)
     _check_dependencies(reader, writes, what)
     # A service must be able to shrink after the nodes have denied its privileges.
     check_not_denied(reader, (write.spec for write in writes if not write.only_scales), networks, what)
@@ -228,11 +228,15 @@ def _check_change(current: Service, spec: ServiceSpec, what: str) -> None:
 
 
 def _check_networks(
-    reader: StoreReader, writes: Sequence[ServiceWrite], new_networks: dict[str, NetworkSpec], what: str
+    reader: StoreReader,
+    writes: Sequence[ServiceWrite],
+    new_networks: dict[str, NetworkSpec],
+    pruned: Collection[str],
+    what: str,
 ) -> None:
     """Refuses attachments that cannot work, and static addresses that are taken or requested twice."""
     owners: dict[tuple[str, str], str] = {}
-    taken = TakenAddresses(reader)
+    taken = TakenAddresses(reader, pruned)
     for write in writes:
         try:
             check_attachments(reader, write.spec, new_networks, write.current.id if write.current else "", taken)

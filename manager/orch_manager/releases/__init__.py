@@ -4,4 +4,5 @@
 - `dependencies` holds a candidate back, and `slots` says which revision each slot gets meanwhile and afterwards.
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `judge`, `requests` and `stack_outcomes` store the verdict.
+- `retirement` removes pruned services last.
 """

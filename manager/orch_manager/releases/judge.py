@@ -14,7 +14,7 @@ from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
-from orch_model.services.releases import fails_requests
+from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import is_stable, is_waiting
 from orch_model.services.slots import is_unplaced
 from orch_model.services.verdict import Evidence, judge, start_trial
@@ -27,7 +27,7 @@ def needs_verdict(reader: StoreReader, service: Service) -> bool:
     if is_standalone(service):
         return False
     has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
-    return not has_worked or is_on_trial(reader, service.stack_id)
+    return not has_worked or (not service.is_retiring and is_on_trial(reader, service.stack_id))
 
 
 def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[Task], proven_slots: int) -> int | None:
@@ -82,7 +82,7 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
     if not crashing.stack_id:
         return False
     for other in reader.find(Service, stack_id=crashing.stack_id):
-        if other.outcome != objects.RELEASE_OUTCOME_IN_PROGRESS or other.pending_delete or is_standalone(other):
+        if other.outcome != objects.RELEASE_OUTCOME_IN_PROGRESS or not is_in_release(other):
             continue
         # The members of a pod wait for each other.
         if all(member.id != crashing.id and _only_needs_time(reader, member) for member in pod_services(reader, other)):

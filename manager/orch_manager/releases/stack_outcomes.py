@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_manager.releases.retirement import remove_retiring
 from orch_manager.state.faults import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import is_standalone
+from orch_model.services.releases import is_in_release
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import ReleaseOutcome, Service, Stack
 
@@ -52,14 +53,18 @@ class StackOutcomeRecorder:
                 break
             del self._dirty[stack_id]
             if (stack := transaction.get(Stack, stack_id)) and stack.current.outcome not in _FINAL:
-                attempt(stack, _record, transaction, stack)
+                attempt(stack, self._record, transaction, stack)
         return None
 
-
-def _record(transaction: Transaction, stack: Stack) -> None:
-    services = transaction.find(Service, stack_id=stack.id)
-    found = {service.outcome for service in services if not service.pending_delete and not is_standalone(service)}
-    set_outcome(transaction, stack, min(found, key=_WORST_FIRST.index, default=objects.RELEASE_OUTCOME_SUCCEEDED))
+    def _record(self, transaction: Transaction, stack: Stack) -> None:
+        services = transaction.find(Service, stack_id=stack.id)
+        found = {service.outcome for service in services if is_in_release(service)}
+        outcome = min(found, key=_WORST_FIRST.index, default=objects.RELEASE_OUTCOME_SUCCEEDED)
+        ends_retirement = outcome == objects.RELEASE_OUTCOME_SUCCEEDED and not stack.current.keeps_retiring
+        if ends_retirement and not remove_retiring(transaction, services):
+            self._dirty[stack.id] = None
+        else:
+            set_outcome(transaction, stack, outcome)
 
 
 def is_on_trial(reader: StoreReader, stack_id: str) -> bool:

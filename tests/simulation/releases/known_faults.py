@@ -54,7 +54,6 @@ FAULTS = [
         [NOT_RESTORED, "rollback_restores: the earlier migration ran again"],
         lambda s: any(each.role == "migration" and each.release == s.last.file.release for each in s.started),
     ),
-    Fault("route-leaves-before-successor-runs", [DOWN], lambda s: _changed(s, "name") and not s.last.file.is_good),
     Fault(
         "port-changes-before-tasks",
         ["keeps_serving: the port is dead beside good tasks"],

@@ -189,7 +189,11 @@ async def _follow(
     await print_details(cluster, progress)
     if progress.outcome is not orch.Outcome.CONVERGED:
         _explain(progress, name, waiter.timeout_s)
-    elif prune and (left := await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)):
+    elif (
+        prune
+        and not progress.awaiting_promotion
+        and (left := await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s))
+    ):
         warn(f"still in use, and will be removed later: {', '.join(left)}")
     return EXIT_STATUS[progress.outcome]
 

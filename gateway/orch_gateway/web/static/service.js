@@ -25,6 +25,7 @@ export function replicaCount(service) {
 /** What a service is doing besides running, or an empty string. */
 export function serviceNote(service) {
   if (service.removing) return "being removed";
+  if (service.retiring) return "retiring: it runs until the release has succeeded";
   if (service.isStopped) return currentTasks(service).length ? "stopping" : "stopped";
   if (service.idleReplicas) return "idle until the next request";
   if (service.waitsFor) return service.waitsFor;

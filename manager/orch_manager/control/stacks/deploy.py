@@ -21,6 +21,7 @@ from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins, pins_of
 from orch_manager.control.stacks.kept_secrets import older_secret_warnings
 from orch_manager.control.stacks.parts import Deployment, StackParts
+from orch_manager.control.stacks.pruned_services import prune_services
 from orch_manager.control.stacks.route_ports import set_route_ports
 from orch_manager.control.stacks.snapshots import snapshot
 from orch_manager.control.stacks.specs import in_dependency_order
@@ -33,7 +34,6 @@ from orch_manager.releases.judge import retry_if_unwell
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
-from orch_manager.state.routes import note_last_route
 from orch_manager.state.stack_versions import is_same_release, last_that_ran
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -245,6 +245,8 @@ class DeploymentPlanner:
             start_waiting(new, self._now_ms)
             self._result.creates.append(new)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
+        elif current.is_retiring:
+            self._take_back(current, spec)
         elif current.spec == spec and self._needs_new_run(current):
             edited = with_new_run(current, self._now_ms)
             self._resumed.append(edited)
@@ -273,6 +275,17 @@ class DeploymentPlanner:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         else:
             self._change_service(current, spec)
+
+    def _take_back(self, retiring: Service, spec: ServiceSpec) -> None:
+        service = copy_of(retiring)
+        service.is_retiring = False
+        if service.spec == spec:
+            self._review(service)
+            self._result.updates.append(service)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, service)
+        else:
+            self._change_service(service, spec)
+        self._result.changes[-1].remark = "no longer retiring"
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
         edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
@@ -327,6 +340,8 @@ class DeploymentPlanner:
         ]
 
     def _is_pruned(self, undeclared: Service) -> bool:
+        if undeclared.is_retiring:
+            return True
         return self._request.prune and name_of(undeclared) not in self._request.inactive_services
 
     def _kept_warning(self, name: str) -> str:
@@ -338,16 +353,14 @@ class DeploymentPlanner:
         if self._stack is None:
             return
         kept: set[str] = set()
+        pruned: list[Service] = []
         for service in self._undeclared():
-            if not self._is_pruned(service):
+            if self._is_pruned(service):
+                pruned.append(service)
+            else:
                 kept.add(service.id)
                 self._result.warnings.append(self._kept_warning(name_of(service)))
                 self._result.warnings += two_writers(service, self._result.creates)
-                continue
-            edited = copy_of(service)
-            edited.pending_delete = True
-            note_last_route(edited, service, self._now_ms)
-            self._result.updates.append(edited)
-            self._result.note(ChangeKind.CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
+        prune_services(self._reader, self._stack, pruned, self._result, self._now_ms)
         if self._request.prune:
             self._parts.prune(kept)

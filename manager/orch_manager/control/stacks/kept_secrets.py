@@ -20,7 +20,8 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
     kept = set(version.secret_ids) if keep_secrets else set()
     certified = {
         route.host: route
-        for service in reader.find(Service, stack_id=stack_id)
+        # A successor's certificate comes last, and wins.
+        for service in sorted(reader.find(Service, stack_id=stack_id), key=lambda service: not service.is_retiring)
         for route in service.spec.endpoint.routes
         if route.certificate_id and not service.pending_delete
     }

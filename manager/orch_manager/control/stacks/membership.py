@@ -14,6 +14,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.access.teams import describe_owner
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.limits import STACK_LABEL, stack_size_problems
+from orch_model.services.releases import ROLLBACK_STATES, is_in_release
 from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Config, Login, Network, Secret, Service, Stack
 from orch_proto.types_pb2 import Annotations
@@ -126,7 +127,11 @@ class StackMembership:
             series.version = stack.current.number + 1
             version = snapshot(transaction, stack.id, stack.annotations.name)
             version.number, version.author, version.message = series.version, request.author, _MESSAGE
+            version.keeps_retiring = stack.current.keeps_retiring
             push_version(transaction, stack, version)
+        is_undone = new is None or (isinstance(new, Service) and new.update_status.state in ROLLBACK_STATES)
+        if is_undone and isinstance(old, Service) and is_in_release(old):
+            stack.current.keeps_retiring = True
         stack.current.deployed_at_unix_ms = now_ms
         if stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
             stack.current.ClearField("outcome")

@@ -81,6 +81,8 @@ def _entries(version: StackVersion, item: Part) -> Any:
 def _add(reader: StoreReader, version: StackVersion, item: Part) -> None:
     if isinstance(item, Service) and is_standalone(item):
         return  # a container with the stack's label is not deployed, and not rolled back
+    if isinstance(item, Service) and item.is_retiring:
+        return
     _entries(version, item).append(declaration(reader, item))
     if isinstance(item, Secret | Config):
         content_ids(version, type(item))[name_of(item)] = item.id

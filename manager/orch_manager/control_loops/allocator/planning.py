@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
 from itertools import takewhile
@@ -329,9 +329,13 @@ def _check_in_network(address: Address, network: NetworkSpec) -> None:
 
 
 class TakenAddresses:
-    """The addresses that are in use, for any number of checks. Each network is indexed once."""
+    """The addresses that are in use, for any number of checks. Each network is indexed once.
 
-    def __init__(self, reader: StoreReader) -> None:
+    The services named in `pruned` give up their static addresses.
+    """
+
+    def __init__(self, reader: StoreReader, pruned: Collection[str] = ()) -> None:
+        self._pruned = pruned
         self._reader = reader
         self._by_network = cache(self._index)
 
@@ -361,6 +365,8 @@ class TakenAddresses:
             uses += [(address, "", f"the virtual address of service {name}") for address in vips]
             attached = [network for network in service.spec.task.networks if network.target == network_id]
             fixed = (address for network in attached for address in static_addresses(network))
+            if name in self._pruned and any(any(static_addresses(network)) for network in attached):
+                continue
             if attached and not is_stopped_container(self._reader, service):
                 uses += [(address, service.id, f"the fixed address of {mention(service.spec)}") for address in fixed]
             for task in self._reader.find(Task, service_id=service.id) if attached else ():

@@ -138,7 +138,7 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
     assert current is not None
     if change.roll_back:
         edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
-        if stack := transaction.get(Stack, service.stack_id):
+        if not service.is_retiring and (stack := transaction.get(Stack, service.stack_id)):
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
     else:
         edited = copy_of(current)

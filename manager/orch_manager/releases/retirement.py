@@ -1,0 +1,83 @@
+"""Removal is the last step of a release: a pruned service retires, and goes when the release has succeeded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from orch_manager.state import task_states
+from orch_manager.state.pods import pod_services
+from orch_manager.state.queries import name_of
+from orch_manager.state.routes import note_last_route
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.network.published_ports import protocol_name
+from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.pods import partner_of
+from orch_model.services.revisions import has_fallback
+from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST
+
+
+def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a pruned service does anything that a failed release would miss."""
+    if is_standalone(service) or is_job(service):
+        return is_scheduled(service)
+    if service.HasField("stable_revision"):
+        return True
+    tasks = reader.find(Task, service_id=service.id)
+    return service.trial.cause != CAUSE_CRASH_LOOP and any(map(task_states.is_serving, tasks))
+
+
+def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: Iterable[Service]) -> dict[str, str]:
+    """Returns why pruned services cannot run beside those that a deploy writes, by ID."""
+    successors: dict[str, str] = {}
+    for service in written:
+        # What two services have shared before, they can go on sharing.
+        before = _exclusive_uses((reader.get(Service, service.id) or Service()).spec)
+        successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
+    reasons: dict[str, str] = {}
+    for service in pruned:
+        held = _exclusive_uses(service.spec)
+        if has_fallback(service):
+            held |= _exclusive_uses(service.previous.spec)
+        if use := min(held & successors.keys(), default=""):
+            reasons[service.id] = f"{successors[use]} takes over {use}"
+            for member in pod_services(reader, service):
+                reasons.setdefault(member.id, f"it is in a pod with {name_of(service)}")
+    return reasons
+
+
+def _exclusive_uses(spec: ServiceSpec) -> set[str]:
+    """Names what a service cannot share with its successor."""
+    uses = set()
+    for mount in spec.task.container.mounts:
+        if mount.type in (MOUNT_TYPE_VOLUME, MOUNT_TYPE_BIND) and mount.source and not mount.read_only:
+            uses.add(f"volume {mount.source}")
+    for port in spec.endpoint.ports:
+        if port.mode == PUBLISH_MODE_HOST and port.published_port:
+            uses.add(f"host port {port.published_port}/{protocol_name(port.protocol)}")
+    for network in spec.task.networks:
+        uses.update(f"address {address}" for address in (network.ipv4_address, network.ipv6_address) if address)
+    if partner := partner_of(spec.task):
+        uses.add(f"its place in the pod of {partner}")  # both would listen on the same ports
+    if spec.HasField("schedule"):
+        uses.add("its scheduled runs")
+    return uses
+
+
+def as_removed(service: Service, now_ms: int) -> Service:
+    """Returns a copy of a service whose tasks stop now."""
+    edited = copy_of(service)
+    edited.pending_delete, edited.is_retiring = True, False
+    note_last_route(edited, service, now_ms)
+    return edited
+
+
+def remove_retiring(transaction: Transaction, services: Iterable[Service]) -> bool:
+    """Removes those of the services that are retiring. Returns whether the transaction has room left."""
+    for service in services:
+        if service.is_retiring and not service.pending_delete and transaction.has_room():
+            transaction.stage(as_removed(service, transaction.now_unix_ms))
+    return transaction.has_room()
