@@ -251,8 +251,10 @@ def candidates(reader: StoreReader, kind: Kind, filters: Iterable[Filter]) -> li
             return found
     if kind is Service and desired.keys().isdisjoint(_CONTAINER_FILTERS):
         return services(reader)
-    if kind is not Task:
-        return reader.all(kind)
+    return _task_candidates(reader, desired) if kind is Task else reader.all(kind)
+
+
+def _task_candidates(reader: StoreReader, desired: Mapping[str, set[str]]) -> list[Task]:
     for key, owner, index in (("service", Service, "service_id"), ("node", Node, "node_id")):
         if key in desired and (ids := _owner_ids(reader, owner, desired[key])) is not None:
             return [task for each in ids for task in reader.find(Task, **{index: each})]
