@@ -274,3 +274,21 @@ async def test_gaining_and_losing_a_schedule(cluster: ScheduleCluster) -> None:
     web.schedule.cron = "@daily"
     with pytest.raises(InvalidArgument, match="only a job can have a schedule"):
         await cluster.deploy(web)
+
+
+@simulated
+async def test_runs_keep_the_stable_revision_while_a_candidate_waits(cluster: ScheduleCluster) -> None:
+    """A new version of the job needs the new version of its dependency. The schedule does not stop meanwhile."""
+    spec, db = scheduled(), service("db", 1)
+    spec.depends_on.add(service="shop_db", required=True)
+    spec.task.container.image = "job:1"
+    await cluster.deploy(spec, db)
+    spec.task.container.image = db.task.container.image = "job:2"
+    db.canary.replicas = 1
+    await cluster.deploy(spec, db)
+    await cluster.next_minute()
+    db.ClearField("canary")
+    await cluster.deploy(spec, db)
+    await cluster.act(restart=True)
+    tasks = sorted(cluster.store.find(Task, service_id=cluster.job.id), key=lambda task: task.spec_version)
+    assert [task.spec.container.image for task in tasks] == ["job:1", "job:2"]

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from orch_model.enums import enum_word
-from orch_model.ingress.rules import routes_to_tasks
 from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import awaits_promotion, canary_count, has_canary
@@ -24,17 +23,14 @@ from orch_model.services.modes import (
     is_job,
     is_scheduled,
     is_suspended,
-    monitor_ms,
     slot_of,
 )
-from orch_model.services.releases import has_candidate
 from orch_model.services.revisions import is_waiting
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
-from orch_proto import defaults
 from orch_proto.objects_pb2 import WAIT_REASON_PROMOTION, Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_FAILED,
@@ -353,7 +349,7 @@ def _verdict(
         return ServiceConvergence.WAITING
     missing = [task for task in live if task.status.state < TASK_STATE_RUNNING]
     is_updating = state == UpdateState.UPDATE_STATE_UPDATING
-    is_monitored = is_updating and not _may_skip_monitor(service, live)
+    is_monitored = is_updating and not (live and all(map(_is_verified, live)))
     settled = len(live) == len(current) == running and not is_monitored and not has_canary(service)
     if settled and running <= desired <= running + done:
         return ServiceConvergence.CONVERGED
@@ -363,17 +359,6 @@ def _verdict(
     if len(missing) > passed_over and all(map(is_unplaced, missing)) and len(live) >= desired:
         return ServiceConvergence.UNPLACED
     return ServiceConvergence.WORKING
-
-
-def _may_skip_monitor(service: Service, live: list[Task]) -> bool:
-    """Returns whether health checks end the wait for an update.
-
-    They do not if a user has lengthened the period, or if requests may still fail the update.
-    """
-    is_lengthened = monitor_ms(service.spec.update) > defaults.UPDATE_MONITOR_MS
-    if is_lengthened or (routes_to_tasks(service.spec) and has_candidate(service)):
-        return False
-    return bool(live) and all(map(_is_verified, live))
 
 
 def _is_verified(task: Task) -> bool:

@@ -40,8 +40,11 @@ def is_canary(task: Task, service: Service) -> bool:
 
 def exclusive_volume(spec: ServiceSpec) -> str:
     """Returns a volume that two tasks of one replica must not share. With start-first, the user allows that."""
-    if spec.update.order == types.UPDATE_ORDER_START_FIRST:
-        return ""
+    return "" if spec.update.order == types.UPDATE_ORDER_START_FIRST else written_volume(spec)
+
+
+def written_volume(spec: ServiceSpec) -> str:
+    """Returns the name of a volume on the node that a service's tasks can write to, or an empty string."""
     mounts = (mount for mount in spec.task.container.mounts if not mount.read_only)
     return next((mount.source for mount in mounts if stores_data_on_node(mount)), "")
 

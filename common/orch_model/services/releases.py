@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from orch_model.services.modes import is_standalone
-from orch_model.services.revisions import can_roll_back, has_fallback
+from orch_model.services.revisions import can_roll_back, has_fallback, is_waiting
 from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
     RELEASE_OUTCOME_MONITORED,
@@ -38,6 +38,12 @@ def effective_config(service: Service) -> UpdateConfig:
 def is_paused_by_failure(service: Service) -> bool:
     """Returns whether the next deploy tries a paused update again. It does not undo a user's pause."""
     return service.update_status.state in PAUSED and not service.update_status.paused_by
+
+
+def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
+    """Returns the revisions that can have or get tasks. Until a rollout has finished, the previous one can."""
+    is_unfinished = service.update_status.state in UNFINISHED or is_waiting(service)
+    return (service.spec, service.previous.spec) if is_unfinished and service.HasField("previous") else (service.spec,)
 
 
 def compared_versions(service: Service) -> tuple[int, int]:

@@ -201,9 +201,10 @@ def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
 
 
 def _is_watched_longer(service: Service) -> bool:
-    """Returns whether the user has lengthened the monitor period of a candidate, so that health does not end it."""
+    """Returns whether the user has lengthened the monitor period of a change, so that health does not end it."""
     is_lengthened = monitor_ms(effective_config(service)) > defaults.UPDATE_MONITOR_MS
-    return is_lengthened and not (is_stable(service) or has_canary(service))
+    is_on_trial = not is_stable(service) or service.update_status.state == types.UPDATE_STATE_UPDATING
+    return is_lengthened and is_on_trial and not has_canary(service)
 
 
 def last_exit(tasks: Iterable[Task]) -> Task | None:

@@ -11,7 +11,7 @@ from orch_model.bounds.kinds import as_cpus, as_size
 from orch_model.events import failure_text
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import request_failure
+from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import Severity, duration
 from orch_model.status.snapshot import Snapshot
@@ -226,7 +226,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     status = service.update_status
     is_update = status.state == types.UPDATE_STATE_PAUSED
     advice, command = "Continue it when you are ready.", f"orch service resume {_name(service)}"
-    if caused_by and is_update and can_roll_back(service):
+    if (caused_by or is_paused_by_failure(service)) and is_update and can_roll_back(service):
         advice = f"Roll back, or deploy a corrected version. `{command}` continues despite the failure."
         command = f"orch service rollback {_name(service)}"
     elif caused_by:

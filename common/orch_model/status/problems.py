@@ -185,6 +185,8 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
         name, version = stack.annotations.name, stack.current
         if version.outcome != RELEASE_OUTCOME_FAILED or stack.pending_delete:
             continue
+        if version.restored_version:  # undoing a rollback would bring back what the user has just given up
+            continue
         if (cause := causes.get(name)) and (earlier := next(filter(version_has_run, stack.history), None)):
             yield ClusterProblem(
                 f"stack/{name}/deploy",

@@ -41,12 +41,15 @@ from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
+from orch_model.services.canary import written_volume
 from orch_model.services.constraints import preference_problem
 from orch_model.services.modes import is_standalone, mention
+from orch_model.services.revisions import has_fallback
 from orch_model.services.secret_variables import data_problem, secret_references
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 #: Takes `Network`, `Secret` or `Config`, the ID in a reference (which may be empty) and its name. Returns the ID and
@@ -176,6 +179,7 @@ def admit_services(
     check_not_denied(reader, (write.spec for write in writes if not write.only_scales), networks, what)
     warnings = admit_routes(reader, [(write.spec, write.current) for write in writes], what, request)
     warnings += [warning for write, warning in kept if warning and not (write.from_file or request.is_rollback)]
+    warnings += _release_warnings(writes, models)
     return [*warnings, *owner_warnings, *pod_warnings, *_idleness_warnings(writes)] + [
         f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
         for write in writes
@@ -196,6 +200,24 @@ def _admit_for_owner(
             why = f"{mention(spec)} would be in a pod with a service of another owner"
             raise FailedPrecondition(what, why, "deploy the members of a pod in one stack")
     return [] if team else [*reliance_warnings(reader, specs), *socket_warnings(reader, specs)]
+
+
+def _release_warnings(writes: Sequence[ServiceWrite], models: Sequence[Service | None]) -> Iterator[str]:
+    """Warns of a one-off command with an unproven revision, and of rollouts that let two tasks share their files."""
+    for write, model in zip(writes, models, strict=True):
+        if write.current is None and model is not None and has_fallback(model):
+            yield f"this uses the latest version of {model.spec.annotations.name}, whose release has not succeeded yet"
+        volume = _overlapping_volume(write.spec)
+        if volume and not (write.current and _overlapping_volume(write.current.spec)):
+            yield (
+                f"service {write.name} has start-first, so its old and new tasks will both write to volume {volume}: "
+                "a database needs stop-first"
+            )
+
+
+def _overlapping_volume(spec: ServiceSpec) -> str:
+    starts_first = UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order)
+    return written_volume(spec) if starts_first else ""
 
 
 def _idleness_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:

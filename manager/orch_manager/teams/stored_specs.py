@@ -18,17 +18,10 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_global, is_standalone
-from orch_model.services.releases import UNFINISHED
-from orch_model.services.revisions import is_waiting
+from orch_model.services.releases import active_specs
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task, Volume, VolumeCopy
-from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
+from orch_proto.specs_pb2 import TaskSpec, Team
 from orch_rpc.errors import FailedPrecondition
-
-
-def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
-    """Returns the versions of a service that can get tasks. Until an update has finished, the previous one can."""
-    is_updating = service.update_status.state in UNFINISHED or is_waiting(service)
-    return (service.spec, service.previous.spec) if is_updating and service.HasField("previous") else (service.spec,)
 
 
 def open_tasks(reader: StoreReader, service: Service) -> list[Task]:

@@ -31,7 +31,7 @@ class Player:
 
     def __init__(self, shape: Shape) -> None:
         self._world = World(shape)
-        self._story = Story(self._world)
+        self.story = Story(self._world)
         self._script = [str(shape)]
         self._exits = ExitStack()
         self._exits.enter_context(untimed_batches())
@@ -52,7 +52,7 @@ class Player:
             raise
 
     async def _do(self, operation: ops.Operation) -> None:
-        world, story = self._world, self._story
+        world, story = self._world, self.story
         before = await world.look() if story.recent else story.now
         result = await operation.attempt(world)
         assert world.versions, f"the stack is not valid: {result.text}"
@@ -72,8 +72,9 @@ class Player:
         story.recent = []
 
 
-def play(shape: Shape, *operations: ops.Operation) -> None:
+def play(shape: Shape, *operations: ops.Operation) -> Story:
     """Runs a script. Raises `ViolationError` at the first invariant that does not hold."""
     with closing(Player(shape)) as player:
         for operation in operations:
             player.do(operation)
+        return player.story

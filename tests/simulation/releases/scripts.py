@@ -31,6 +31,16 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         FallAsleep(),
         Deploy(migration="fails"),
     ),
+    "stop-first-stops-for-an-unplaceable-candidate": (
+        Shape(replicas=1, order="stop-first"),
+        Deploy(),
+        Deploy("unplaceable"),
+    ),
+    "continue-ends-global-service": (
+        Shape(replicas="global", failure_action="continue"),
+        Deploy(),
+        Deploy("unplaceable"),
+    ),
     "canary-stops-scheduled-job": (Shape(canary=True, schedule=True), Deploy(), Deploy(), RunJob()),
     "rollback-waits-for-old-migration": (Shape(migration="job"), Deploy(), Deploy(), RollBackStack()),
     "route-leaves-before-successor-runs": (

@@ -26,6 +26,7 @@ from orch_manager.releases.slots import monitored_until_ms, shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.pods import keeps_partner, partner_of
 from orch_model.services.releases import (
@@ -374,10 +375,8 @@ def _final_status(
     """Returns the new status if the update has completed or failed, or None while it is in progress."""
     context = slots.context
     rolling_back = context.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-    if failure := _failure(slots, config, progress):
-        change = _on_failure(context.service, config, failure, rolling_back=rolling_back)
-        if change is not None:
-            return change
+    if change := _failure_status(slots, config, progress, rolling_back=rolling_back):
+        return change
     if has_canary(context.service):
         return _canary_status(slots, progress)
     if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.desired_count:
@@ -399,6 +398,37 @@ def _final_status(
             UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}{_stop_first_note(slots)}"
         )
     return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}{_stop_first_note(slots)}")
+
+
+def _failure_status(
+    slots: Slots, config: UpdateConfig, progress: _Progress, *, rolling_back: bool
+) -> SetUpdateState | None:
+    """Returns what the failure action makes of a rollout that has failed. None if it goes on."""
+    if _would_end_service(slots, config, progress):
+        what = "no node meets the placement constraints"
+        change = _on_failure(slots.service, config, what, rolling_back=False)
+        return change or SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")  # it cannot continue
+    failure = _failure(slots, config, progress)
+    return _on_failure(slots.service, config, failure, rolling_back=rolling_back) if failure else None
+
+
+def _would_end_service(slots: Slots, config: UpdateConfig, progress: _Progress) -> bool:
+    """Returns whether the rollout is about to stop all stable tasks for a candidate that no node can run."""
+    service = slots.service
+    wanted, stable = constraints_of(service.spec.task), constraints_of(service.previous.spec.task)
+    if wanted == stable or not shares_slots(service):
+        return False
+    if slots.nodes is None:
+        batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
+        stops_all = config.order != UpdateOrder.UPDATE_ORDER_START_FIRST and 0 < slots.desired_count <= batch
+    else:
+        stops_all = stable_version.changes_nodes(service)
+    nodes = slots.context.nodes.values()
+    return (
+        stops_all
+        and all(first_violated(wanted, node) for node in nodes)
+        and not all(first_violated(stable, node) for node in nodes)
+    )
 
 
 def _update_size(slots: Slots) -> int:
@@ -428,8 +458,6 @@ def _failure(slots: Slots, config: UpdateConfig, progress: _Progress) -> str:
     service = slots.context.service
     if fails_requests(service):
         return request_failure(service)
-    if stable_version.has_lost_all_nodes(slots.context):
-        return "no node meets the placement constraints"
     if len(progress.failed) / max(1, _update_size(slots)) <= config.max_failure_ratio:
         return ""
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"

@@ -13,7 +13,7 @@ from orch_manager.releases.slots import is_held, is_in_first_batch, is_lost, is_
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global
-from orch_model.services.revisions import AnyRevision, without_candidate
+from orch_model.services.revisions import without_candidate
 from orch_proto.objects_pb2 import Service
 
 
@@ -22,16 +22,6 @@ def changes_nodes(service: Service) -> bool:
     if not (is_global(service) and shares_slots(service)) or service.spec_version == service.previous.spec_version:
         return False  # a constraint alone applies at once: that is how Swarm's users stop a global service
     return constraints_of(service.spec.task) != constraints_of(service.previous.spec.task)
-
-
-def has_lost_all_nodes(context: ServiceContext) -> bool:
-    """Returns whether the stable revision of a global service suits a node, and its candidate suits none."""
-
-    def suits_a_node(revision: AnyRevision) -> bool:
-        return any(not first_violated(constraints_of(revision.spec.task), node) for node in context.nodes.values())
-
-    service = context.service
-    return changes_nodes(service) and suits_a_node(service.previous) and not suits_a_node(service)
 
 
 def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None, ServiceContext]:

@@ -1,0 +1,40 @@
+"""What the stable revision keeps, and what it must not take back, while a candidate waits or is paused."""
+
+from __future__ import annotations
+
+import pytest
+
+from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, RollBackService, Scale
+from simulation.releases.oracle import Story
+from simulation.releases.player import play
+from simulation.releases.stacks import Shape
+
+pytestmark = pytest.mark.promise
+
+DATABASE = Shape(replicas=1, order="stop-first", volume=True, migration="job")
+
+
+def releases(story: Story) -> list[int]:
+    return [each.release for each in story.now.of("site")]
+
+
+@pytest.mark.parametrize("failure", [Deploy(migration="fails"), Deploy("crashes"), Deploy("unplaceable")], ids=str)
+@pytest.mark.parametrize(("event", "replicas"), [(Scale(4), 4), (LoseNode(0), 3), (Drain(0), 3)], ids=str)
+def test_the_stable_revision_has_all_replicas(failure: Deploy, event: Operation, replicas: int) -> None:
+    """Scaling and healing work as if the failed release had not been deployed."""
+    story = play(Shape(replicas=3, migration="job"), Deploy(), failure, event)
+    assert [each.release for each in story.now.good_sites] == [1] * replicas
+
+
+@pytest.mark.parametrize("then", [(), (Deploy(migration="fails"),)], ids=["paused", "waiting"])
+def test_an_old_database_returns_only_by_a_rollback(then: tuple[Operation, ...]) -> None:
+    """The candidate may have converted the files. That is still known when its tasks have left the history."""
+    script = (Deploy(), Deploy("crashes"), *then, Scale(0), Scale(1))
+    assert 1 not in releases(play(DATABASE, *script))
+    assert releases(play(DATABASE, *script, RollBackService())) == [1]
+
+
+def test_start_first_on_a_volume_is_warned_of_once() -> None:
+    story = play(Shape(replicas=1, volume=True), Deploy(), Deploy())
+    assert ["both write to volume shop_data" in step.result.text for step in story.steps] == [True, False]
