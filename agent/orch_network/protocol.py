@@ -253,6 +253,14 @@ def checksum(items: Iterable[object]) -> int:
 
 
 @dataclass(frozen=True, slots=True)
+class PortTarget:
+    """An endpoint of a published port that listens on a port of its own."""
+
+    address: str
+    port: int
+
+
+@dataclass(frozen=True, slots=True)
 class PublishedPort:
     """A host port that is forwarded to a service.
 
@@ -269,6 +277,7 @@ class PublishedPort:
     host_ip: str = ""
     endpoints: tuple[str, ...] = ()
     proxy_protocol: int = 0
+    other_targets: tuple[PortTarget, ...] = ()
 
     @property
     def key(self) -> tuple[str, str, int]:

@@ -15,6 +15,7 @@ from orch_network.protocol import (
     NamedPort,
     Network,
     Peer,
+    PortTarget,
     PublishedPort,
     Remote,
     RouteTarget,
@@ -210,6 +211,7 @@ def read_port(value: object, where: str = "port") -> PublishedPort:
         host_ip=fields.text("host_ip", ""),
         endpoints=fields.objects("endpoints", limits.MAX_ENDPOINTS, read_address),
         proxy_protocol=fields.integer("proxy_protocol", 0, 2, 0),
+        other_targets=fields.objects("other_targets", limits.MAX_ENDPOINTS, _read_port_target, []),
     )
     fields.done()
     if port.protocol not in ("tcp", "udp", "sctp"):
@@ -219,6 +221,13 @@ def read_port(value: object, where: str = "port") -> PublishedPort:
     if port.host_ip:
         parse_address(port.host_ip, f"{where}: host_ip")
     return port
+
+
+def _read_port_target(value: object, where: str) -> PortTarget:
+    fields = Fields(value, where)
+    target = PortTarget(read_address(fields.text("address"), where), fields.integer("port", 1, 65535))
+    fields.done()
+    return target
 
 
 def read_port_key(value: object, where: str = "port") -> tuple[str, str, int]:

@@ -1448,6 +1448,27 @@ class ServiceEndpoints(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class TargetsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> Global___RevisionTargets: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: Global___RevisionTargets | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SERVICE_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
@@ -1462,6 +1483,8 @@ class ServiceEndpoints(_message.Message):
     STACK_NAME_FIELD_NUMBER: _builtins.int
     PREVIOUS_PORTS_FIELD_NUMBER: _builtins.int
     PREVIOUS_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    TARGETS_FIELD_NUMBER: _builtins.int
+    HAS_STANDBY_PORTS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     """For example "shop_web"."""
@@ -1477,6 +1500,8 @@ class ServiceEndpoints(_message.Message):
     stack_name: _builtins.str
     """For the labels of metrics. Empty outside a stack."""
     previous_spec_version: _builtins.int
+    has_standby_ports: _builtins.bool
+    """An ingress port is about to pass to this service, or has just left it. All nodes must reach its tasks."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
@@ -1491,7 +1516,11 @@ class ServiceEndpoints(_message.Message):
 
     @_builtins.property
     def previous_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """By host and path, the ports of the routes that differ for the tasks of the previous version."""
+        """What 0.1.0 has instead of `targets`: only for routes, and only for the previous version."""
+
+    @_builtins.property
+    def targets(self) -> _containers.MessageMap[_builtins.int, Global___RevisionTargets]:
+        """By spec_version, for the tasks that differ from `routes`, `ports` and `proxy_protocol`."""
 
     def __init__(
         self,
@@ -1510,14 +1539,61 @@ class ServiceEndpoints(_message.Message):
         stack_name: _builtins.str = ...,
         previous_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         previous_spec_version: _builtins.int = ...,
+        targets: _abc.Mapping[_builtins.int, Global___RevisionTargets] | None = ...,
+        has_standby_ports: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceEndpoints: _TypeAlias = ServiceEndpoints  # noqa: Y015
+
+@_typing.final
+class RevisionTargets(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class PortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PORTS_FIELD_NUMBER: _builtins.int
+    PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
+    proxy_protocol: _builtins.int
+    @_builtins.property
+    def ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The target ports that differ, by names such as "shop.test/api" and "8080/tcp". 0: the tasks cannot answer it."""
+
+    def __init__(
+        self,
+        *,
+        ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        proxy_protocol: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ports", b"ports", "proxy_protocol", b"proxy_protocol"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevisionTargets: _TypeAlias = RevisionTargets  # noqa: Y015
 
 @_typing.final
 class CanaryShare(_message.Message):
@@ -1627,7 +1703,6 @@ class TaskEndpoint(_message.Message):
     stopping: _builtins.bool
     """The task has been told to stop, so its names no longer resolve."""
     spec_version: _builtins.int
-    """Only set if the service has routes."""
     takes_requests: _builtins.bool
     """Routes reach the task at this endpoint, and at no other, for as long as it runs."""
     ends_streams: _builtins.bool

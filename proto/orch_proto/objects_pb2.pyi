@@ -1250,6 +1250,7 @@ class Service(_message.Message):
     STABLE_REVISION_FIELD_NUMBER: _builtins.int
     PREVIOUS_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
+    ENTRANCES_FIELD_NUMBER: _builtins.int
     UPDATE_STATUS_FIELD_NUMBER: _builtins.int
     JOB_STATUS_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
@@ -1325,6 +1326,10 @@ class Service(_message.Message):
     @_builtins.property
     def endpoint(self) -> _types_pb2.Endpoint: ...
     @_builtins.property
+    def entrances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Entrance]:
+        """Where the routes and published ports that it serves differ from those in `spec`. Empty outside a release."""
+
+    @_builtins.property
     def update_status(self) -> _types_pb2.UpdateStatus:
         """The rollout of the latest revision."""
 
@@ -1355,6 +1360,7 @@ class Service(_message.Message):
         stable_revision: _builtins.int | None = ...,
         previous: Global___Revision | None = ...,
         endpoint: _types_pb2.Endpoint | None = ...,
+        entrances: _abc.Iterable[Global___Entrance] | None = ...,
         update_status: _types_pb2.UpdateStatus | None = ...,
         job_status: Global___JobStatus | None = ...,
         pending_delete: _builtins.bool = ...,
@@ -1383,7 +1389,7 @@ class Service(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1395,6 +1401,44 @@ class Service(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stable_revision) -> _WhichOneofReturnType__stable_revision | None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class Entrance(_message.Message):
+    """A route or published port that a service keeps for its previous revision, or holds together with another service."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUTE_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    IS_GIVEN_FIELD_NUMBER: _builtins.int
+    IS_STANDBY_FIELD_NUMBER: _builtins.int
+    is_given: _builtins.bool
+    """It is moving to another service of the stack. This one keeps it until that one has succeeded."""
+    is_standby: _builtins.bool
+    """Another service serves it at present."""
+    @_builtins.property
+    def route(self) -> _types_pb2.Route: ...
+    @_builtins.property
+    def port(self) -> _types_pb2.PortConfig:
+        """With its number."""
+
+    def __init__(
+        self,
+        *,
+        route: _types_pb2.Route | None = ...,
+        port: _types_pb2.PortConfig | None = ...,
+        is_given: _builtins.bool = ...,
+        is_standby: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_given", b"is_given", "is_standby", b"is_standby", "kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["route", "port"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
+
+Global___Entrance: _TypeAlias = Entrance  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):

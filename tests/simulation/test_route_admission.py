@@ -270,12 +270,15 @@ async def test_a_rollback_says_which_routes_it_removes(world: World) -> None:
 
 @simulated
 async def test_an_automatic_rollback_takes_no_host(world: World) -> None:
-    """The host that the failed release gave up stays with the stack that has claimed it meanwhile."""
+    """A release frees no host. One that was removed on its own stays with the stack that has claimed it meanwhile."""
     settings = "deploy: {update_config: {failure_action: rollback}}"
     await world.deploy(web=web("a.test, b.test, c.test", settings))
     await world.settle()
     world.cluster.behaviour.broken_env, world.cluster.behaviour.stop_s = "BROKEN=1", 5
-    await world.deploy(web=web("a.test", f"{settings}, environment: [BROKEN=1]"))
+    for hosts in ("a.test, b.test", "a.test"):
+        await world.deploy(web=web(hosts, f"{settings}, environment: [BROKEN=1]"))
+    with pytest.raises(FailedPrecondition, match="until its release has ended"):
+        await world.deploy("blog", web=web("c.test"))
     await world.deploy("blog", web=web("b.test"))
     messages = set[str]()  # the reason of the rollback's event
     for _ in range(240):

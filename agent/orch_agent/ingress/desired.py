@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from orch_agent.network.desired_state import target_port
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_proto import defaults
@@ -73,9 +74,8 @@ def valid_endpoints(endpoints: Sequence[RouteEndpoint]) -> list[RouteEndpoint]:
 
 
 def port_of(route: Route, endpoint: RouteEndpoint, service: dispatcher.ServiceEndpoints) -> int:
-    """Returns the port at which a task takes a route's requests."""
-    is_previous = endpoint.spec_version == service.previous_spec_version
-    return service.previous_ports.get(route_name(route), route.port) if is_previous else route.port
+    """Returns the port at which a task takes a route's requests, or 0 if it takes none."""
+    return target_port(service, endpoint.spec_version, route_name(route), route.port)
 
 
 def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare | None) -> dict[str, int]:

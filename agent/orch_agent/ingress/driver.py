@@ -243,7 +243,7 @@ class Driver:
             backend.route = key
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
         ports: dict[RouteKey | None, dict[RouteEndpoint, int]] = {
-            key: {each: desired.port_of(route, each, service) for each in endpoints}
+            key: {each: port for each in endpoints if (port := desired.port_of(route, each, service))}
             for key, route in routes.items()
             if not route.redirect
         }

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -217,7 +217,8 @@ class Ingress:
         if assigned.certificates != self._sent:
             await self._set_certificates(driver, dict(assigned.certificates))
         # A route that moves to another service is added there before it is removed here.
-        for service_id, routes in sorted(changed.items(), key=lambda item: -driver.missing_backends(item[1], item[0])):
+        ranks = {key: (self._loses_route(key, it), -driver.missing_backends(it, key)) for key, it in changed.items()}
+        for service_id, routes in sorted(changed.items(), key=lambda item: ranks[item[0]]):
             if driver.missing_backends(routes, service_id) > len(driver.free):
                 self._changed.add(service_id)
                 continue
@@ -230,6 +231,9 @@ class Ingress:
         for service_id in list(driver.retiring):
             await driver.retire(service_id)
         return True
+
+    def _loses_route(self, service_id: str, routes: Container[desired.RouteKey]) -> bool:
+        return any((service_id, each.host, each.path) not in routes for each in self._served.get(service_id, ()))
 
     async def _set_certificates(self, driver: Driver, certificates: dict[str, HostCertificate]) -> None:
         for host in certificates.keys() | driver.certificates.keys():

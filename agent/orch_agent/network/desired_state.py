@@ -5,13 +5,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import islice
 
 from orch_agent.assignments import EndpointRow
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
+from orch_model.services.entrances import port_name
 from orch_model.templates.placeholders import docker_id, full_hostname, short_id
 from orch_network import limits, protocol
 from orch_network.fields import is_name
@@ -167,7 +168,7 @@ def service_on_network(
             remotes += (
                 protocol.Remote(each, endpoint.data_path_address, endpoint.task_id) for each in _addresses(endpoint)
             )
-    has_ingress_ports = any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
+    has_ingress_ports = service.has_standby_ports or any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
     is_entrance = has_ingress_ports and attachment.network_id == service.ingress_network_id
     return protocol.Service(
         id=service.service_id,
@@ -209,17 +210,27 @@ def published_ports(
     )
     if ingress is None:
         return []
-    endpoints = local = [endpoint for endpoint in ingress.endpoints if endpoint.node_id == local_node.node_id]
-    for silent in (local_node.silent, frozenset()) if ingress.network_id in spanning else ():
-        others = (each for each in ingress.endpoints if each.data_path_address not in silent)
-        # A port has no slots for more.
-        endpoints = endpoints or list(islice((each for each in others if is_remote(each, local_node)), limits.SLOTS))
-    addresses = tuple(address for endpoint in endpoints for address in _addresses(endpoint))
+    versions = {endpoint.spec_version for endpoint in ingress.endpoints}
+
+    @cache
+    def nearest(able: frozenset[int], *, spans: bool) -> list[dispatcher.TaskEndpoint]:
+        return _nearest([each for each in ingress.endpoints if each.spec_version in able], local_node, spans=spans)
+
     ports = []
     for port in service.ports:
-        host_mode = port.mode == types.PUBLISH_MODE_HOST
-        if port.protocol not in PROTOCOLS or not port.published_port or (host_mode and not local):
+        if port.protocol not in PROTOCOLS or not port.published_port:
             continue
+        host_mode = port.mode == types.PUBLISH_MODE_HOST
+        targets = {version: target_port(service, version, port_name(port), port.target_port) for version in versions}
+        able = frozenset(version for version in versions if targets[version])
+        endpoints = nearest(able, spans=ingress.network_id in spanning and not host_mode)
+        if host_mode and not endpoints:
+            continue
+        proxy_protocol = 0
+        # Host-mode tasks already see the client's address, and UDP servers do not read PROXY headers.
+        if not host_mode and port.protocol == types.PORT_PROTOCOL_TCP:
+            proxy_protocol, endpoints = _with_one_proxy_protocol(service, endpoints)
+        by_address = {address: targets[each.spec_version] for each in endpoints for address in _addresses(each)}
         ports.append(
             protocol.PublishedPort(
                 protocol=PROTOCOLS[port.protocol],
@@ -228,12 +239,46 @@ def published_ports(
                 service_id=service.service_id,
                 target=port.target_port,
                 host_ip=port.host_ip,
-                endpoints=addresses,
-                # Host-mode tasks already see the client's address, and UDP servers do not read PROXY headers.
-                proxy_protocol=0 if host_mode or port.protocol != types.PORT_PROTOCOL_TCP else service.proxy_protocol,
+                endpoints=tuple(by_address),
+                proxy_protocol=proxy_protocol,
+                other_targets=tuple(
+                    protocol.PortTarget(*each) for each in by_address.items() if each[1] != port.target_port
+                ),
             )
         )
     return ports
+
+
+def target_port(service: dispatcher.ServiceEndpoints, version: int, entrance: str, usual: int) -> int:
+    """Returns the port at which the tasks of a version answer a route or published port, or 0 if they cannot."""
+    if version in service.targets:
+        return service.targets[version].ports.get(entrance, usual)
+    if version == service.previous_spec_version:  # from a leader of 0.1.0
+        return service.previous_ports.get(entrance, usual)
+    return usual
+
+
+def _nearest(
+    endpoints: list[dispatcher.TaskEndpoint], local_node: LocalNode, *, spans: bool
+) -> list[dispatcher.TaskEndpoint]:
+    chosen = [endpoint for endpoint in endpoints if endpoint.node_id == local_node.node_id]
+    for silent in (local_node.silent, frozenset()) if spans else ():
+        others = (each for each in endpoints if each.data_path_address not in silent)
+        # A port has no slots for more.
+        chosen = chosen or list(islice((each for each in others if is_remote(each, local_node)), limits.SLOTS))
+    return chosen
+
+
+def _with_one_proxy_protocol(
+    service: dispatcher.ServiceEndpoints, endpoints: list[dispatcher.TaskEndpoint]
+) -> tuple[int, list[dispatcher.TaskEndpoint]]:
+    """Returns the version that most tasks expect, and those tasks. The header is sent before a task is chosen."""
+    if not service.targets or not endpoints:
+        return service.proxy_protocol, endpoints
+    groups: dict[int, list[dispatcher.TaskEndpoint]] = {}
+    for each in sorted(endpoints, key=lambda each: each.spec_version):
+        groups.setdefault((service.targets.get(each.spec_version) or service).proxy_protocol, []).append(each)
+    return max(groups.items(), key=lambda group: len(group[1]))
 
 
 @lru_cache(maxsize=limits.MAX_PEERS)

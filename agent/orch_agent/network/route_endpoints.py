@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import cache
 
-from orch_agent.network.desired_state import LocalNode, is_reachable
+from orch_agent.network.desired_state import LocalNode, is_reachable, target_port
 from orch_agent.packet_client import JsonObject, PacketLink
+from orch_model.ingress.syntax import route_name
 from orch_network import protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 
@@ -22,7 +24,7 @@ class RouteEndpoint:
     network_id: str = ""
     #: Its address on that network, which only the network's router can reach.
     address: str = ""
-    #: The ports that routes lead to, in the present or the previous version.
+    #: The ports that routes lead to in its revision.
     ports: frozenset[int] = frozenset()
 
 
@@ -30,7 +32,11 @@ def route_endpoints(
     service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str]
 ) -> list[RouteEndpoint]:
     """Returns the reachable tasks of a routed service. `spanning` holds the networks that extend to other nodes."""
-    ports = frozenset((*(route.port for route in service.routes), *service.previous_ports.values()))
+
+    @cache
+    def ports(version: int) -> frozenset[int]:
+        return frozenset(target_port(service, version, route_name(route), route.port) for route in service.routes)
+
     return [
         RouteEndpoint(
             endpoint.task_id,
@@ -38,7 +44,7 @@ def route_endpoints(
             endpoint.data_path_address in local_node.silent,
             attachment.network_id,
             endpoint.address.split("/")[0] or endpoint.address6,
-            ports,
+            ports(endpoint.spec_version),
         )
         for attachment in service.networks
         for endpoint in attachment.endpoints

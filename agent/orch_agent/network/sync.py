@@ -429,7 +429,13 @@ class NetworkSync:
         return self._confirmed
 
     def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
-        return self._ports.requests(service_id, self._service_ports(service_id))
+        desired, requests = self._service_ports(service_id), []
+        if closed := {key[2] for key in self._ports.by_service.get(service_id, {}).keys() - desired.keys()}:
+            # A port that passes to another service is redirected first, so that it never closes.
+            for other_id, other in self._assigned_objects.services.items():
+                if other_id != service_id and any(port.published_port in closed for port in other.ports):
+                    requests += self._ports.requests(other_id, self._service_ports(other_id))
+        return requests + self._ports.requests(service_id, desired)
 
     def _service_ports(self, service_id: str) -> Ports:
         """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""

@@ -46,7 +46,8 @@ class LoadBalancer:
         self.services: dict[str, Service] = {}
         self.ports: dict[tuple[str, int], PublishedPort] = {}
         self._vips: dict[bytes, BackendPool] = {}
-        self._published: dict[tuple[str, int], tuple[int, BackendPool]] = {}
+        #: Each port's backends, after the target port of each.
+        self._published: dict[tuple[str, int], tuple[dict[bytes, int], BackendPool]] = {}
         self._learned: dict[bytes, list[bytes | None]] = {}
         self._hairpin: Counter[bytes] = Counter()
         self._stale_backends: set[bytes] = set()
@@ -188,7 +189,7 @@ class LoadBalancer:
     def leads_to(self, key: tuple[str, int], backend: bytes, target: int) -> bool:
         """Returns whether a published port forwards to a port of a backend."""
         current = self._published.get(key)
-        return current is not None and current[0] == target and backend in current[1].members
+        return current is not None and current[0].get(backend) == target
 
     def _assign_port(self, key: tuple[str, int], port: PublishedPort) -> None:
         texts = (text for text in port.endpoints if (":" in text) is (self._family is not IPV4))
@@ -198,17 +199,20 @@ class LoadBalancer:
         owners = _next_owners(previous[1] if previous is not None else None, members, learned)
         if previous is not None:
             self._stale_backends |= set(previous[1].members) - set(members)
-        if (old := self.ports.get(key)) is not None and (old.service_id, old.target) != (port.service_id, port.target):
+        old = self.ports.get(key, port)
+        if (old.service_id, old.target, old.other_targets) != (port.service_id, port.target, port.other_targets):
             self._redirect(*key)
-        self._published[key] = (port.target, BackendPool(owners, members))
+        others = {parse_address(each.address, "endpoint"): each.port for each in port.other_targets}
+        targets = {member: others.get(member, port.target) for member in members}
+        self._published[key] = (targets, BackendPool(owners, members))
 
     def _port_elements(self, key: tuple[str, int]) -> dict[bytes, bytes]:
         if key not in self._published:
             return {}
-        target, pool = self._published[key]
-        suffix = port_word(target)
+        targets, pool = self._published[key]
+        data = {address: address + port_word(target) for address, target in targets.items()}
         elements = _slot_elements(port_words(*key), pool.owners)
-        return {element: address + suffix for element, address in elements.items()}
+        return {element: data[address] for element, address in elements.items()}
 
     def _published_elements(self) -> dict[bytes, bytes]:
         return {element: data for key in self._published for element, data in self._port_elements(key).items()}

@@ -122,6 +122,8 @@ class PortPublisher:
             _check_port(new, (), self._router(port.network_id))
         else:
             others = [other for key, other in self.ports.items() if key != port.key]
+            if current is not None and current.network_id == port.network_id:
+                others = []  # a port on several host addresses gets its new target one address at a time
             _check_port(port, others, self._router(port.network_id))
         self._store.save(_KIND, _store_key(port), port)
         self.ports[port.key] = port

@@ -13,6 +13,7 @@ from orch._convergence.wait import NotConvergedError, Outcome, Progress, last_pr
 from orch._objects import Objects
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.published_ports import ClusterPorts
+from orch_model.services.entrances import held_ports
 from orch_proto import defaults
 from orch_proto.control_pb2 import GetRequest, ObjectChange
 from orch_proto.objects_pb2 import Service
@@ -59,7 +60,7 @@ async def wait_for_release(
         ports.add(spec.endpoint.ports, "wanted")
 
     def is_holder(service: Service) -> bool:
-        held = [*service.endpoint.ports, *service.spec.endpoint.ports]
+        held = held_ports(service)
         return service.spec.annotations.name in names or any(map(ports.owner_of, held))
 
     if not any(map(is_holder, removed)):

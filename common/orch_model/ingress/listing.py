@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from orch_model.ingress.syntax import route_name
+from orch_model.services.entrances import held_routes, served_routes
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, Service
 from orch_proto.types_pb2 import Route
 
@@ -51,7 +52,7 @@ class ServiceRoute:
 
 def certificate_ids(service: Service) -> dict[str, str]:
     """Returns, for each host of a service, the ID of the secret that its routes name, or an empty string."""
-    routes = sorted(service.spec.endpoint.routes, key=lambda route: route.certificate_id)
+    routes = sorted(held_routes(service), key=lambda route: route.certificate_id)
     return {route.host: route.certificate_id for route in routes}
 
 
@@ -59,7 +60,7 @@ def service_routes(services: Iterable[Service]) -> list[ServiceRoute]:
     """Returns the routes of services, ordered by host and path. A service that is being removed has none."""
     found = []
     for service in services:
-        if (routes := service.spec.endpoint.routes) and not service.pending_delete:
+        if routes := served_routes(service):
             named = certificate_ids(service)
             by_host = {each.host: each for each in service.certificates if each.certificate_id == named.get(each.host)}
             found += [ServiceRoute(route, service, by_host.get(route.host, CertificateStatus())) for route in routes]

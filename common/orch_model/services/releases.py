@@ -16,7 +16,7 @@ from orch_proto.objects_pb2 import (
     StackVersion,
 )
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UpdateConfig, UpdateState
+from orch_proto.types_pb2 import EndpointMode, UpdateConfig, UpdateState
 
 ROLLING: Final = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED: Final = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
@@ -55,6 +55,17 @@ def has_candidate(service: Service) -> bool:
     """Returns whether an unfinished update tries a new version in place of one that has run."""
     is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
     return is_updating and has_fallback(service) and not service.pending_delete
+
+
+def serving_specs(service: Service) -> tuple[ServiceSpec, ...]:
+    """Returns the latest revision, and the stable one until a candidate has replaced it."""
+    return (service.spec, service.previous.spec) if has_candidate(service) else (service.spec,)
+
+
+def endpoint_mode(service: Service) -> EndpointMode.ValueType:
+    """Returns how a service's name resolves. Its virtual IPs stay while a revision that has them serves."""
+    is_direct = all(spec.endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR for spec in serving_specs(service))
+    return EndpointMode.ENDPOINT_MODE_DNSRR if is_direct else EndpointMode.ENDPOINT_MODE_VIP
 
 
 def fails_requests(service: Service) -> bool:

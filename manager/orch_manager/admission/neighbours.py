@@ -18,12 +18,20 @@ from orch_model.access.risks import source_directory
 from orch_model.images.image_mounts import all_images
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
+from orch_model.services.entrances import held_ports, numbered_ports
 from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
 from orch_rpc.errors import PermissionDenied
+
+
+def _port_count(spec: ServiceSpec, current: Service) -> int:
+    """Counts the ports of a spec, and those that the service keeps beside them during the rollout."""
+    declared = set(map(host_port_of, numbered_ports(current, spec.endpoint.ports)))
+    held = {host_port_of(port) for port in held_ports(current) if port.published_port}
+    return len(spec.endpoint.ports) + len(held - declared)
 
 
 def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSpec], what: str) -> None:
@@ -36,14 +44,16 @@ def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSp
     """
     if not team or not any(spec.endpoint.ports for spec in specs):
         return
-    before = {name_of(item): len(item.spec.endpoint.ports) for item in reader.find(Service, team=team)}
-    total = sum((before | {spec.annotations.name: len(spec.endpoint.ports) for spec in specs}).values())
+    services = {name_of(item): item for item in reader.find(Service, team=team)}
+    before = {name: _port_count(item.spec, item) for name, item in services.items()}
+    after = {spec.annotations.name: _port_count(spec, services.get(spec.annotations.name, Service())) for spec in specs}
+    total = sum((before | after).values())
     if total > max(defaults.TEAM_PORTS, sum(before.values())):
         why = f"team {team} may publish {defaults.TEAM_PORTS} ports in total, and would have {total}"
         raise PermissionDenied(what, why, "publish fewer ports")
     foreign, current = PortIndex(), set()
     for service in reader.all(Service):
-        for port in (*service.endpoint.ports, *service.spec.endpoint.ports):
+        for port in held_ports(service):
             if service.team == team:
                 current.add((name_of(service), host_port_of(port)))
             elif port.published_port:

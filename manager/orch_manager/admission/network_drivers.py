@@ -9,6 +9,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
 from orch_model.network.ingress import INGRESS_NAME
+from orch_model.services.entrances import held_ports
 from orch_model.services.modes import mention
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import NetworkSpec
@@ -69,7 +70,7 @@ def check_data_path_port(reader: StoreReader, port: int, what: str) -> None:
     """
     taken = data_path_ports(port)
     for service in reader.all(Service):
-        for item in (*service.endpoint.ports, *service.spec.endpoint.ports):
+        for item in held_ports(service):
             if item.protocol == PortProtocol.PORT_PROTOCOL_UDP and item.published_port in taken:
                 reason = f"{mention(service.spec)} is published at {item.published_port}/udp"
                 raise FailedPrecondition(what, reason, "choose another port, or change the published one")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -11,12 +11,13 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.containers import is_stopped_container, taken_ports
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
-from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of, protocol_name
+from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
+from orch_model.services.entrances import held_routes, port_name, ports_among
 from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
-from orch_proto.objects_pb2 import Cluster, Node, Service
+from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PORT_PROTOCOL_UDP, PortConfig, PublishMode
 from orch_rpc.addresses import parse_address
@@ -30,12 +31,22 @@ _HOLDER_LENGTH: Final = 64
 class PortCheck:
     """Checks any number of services against the published ports of the cluster, which it indexes once."""
 
-    def __init__(self, reader: StoreReader) -> None:
+    def __init__(
+        self, reader: StoreReader, stack_name: str = "", specs: Sequence[ServiceSpec] = (), pruned: Collection[str] = ()
+    ) -> None:
         self._reader = reader
+        self._stack_name = stack_name
+        self._specs = specs
+        self._pruned = pruned
 
     @cached_property
     def _taken(self) -> ClusterPorts:
-        return taken_ports(self._reader)
+        """The ports that are not free for the request's services, which all belong to one stack or to none."""
+        specs = [spec for spec in self._specs if not spec.task.HasField("standalone")]
+        names = {spec.annotations.name for spec in specs}
+        stack = next(iter(self._reader.find(Stack, name=self._stack_name)), Stack())
+        wanted = (port for spec in specs for port in spec.endpoint.ports)
+        return taken_ports(self._reader, stack.id, wanted, {*names, *self._pruned})
 
     @cached_property
     def _reserved(self) -> dict[tuple[int, int], str]:
@@ -72,7 +83,7 @@ class PortCheck:
         ports = [*spec.endpoint.ports, *(current or Service()).endpoint.ports] if starts else new_ports(spec, current)
         for port in ports:
             subject = "port is already allocated:" if starts else f"{mention(spec)}: port"
-            subject += f" {_describe(port)}"
+            subject += f" {port_name(port)}"
             if use := self._reserved.get(host_port_of(port)[1:]):
                 raise FailedPrecondition(what, f"{subject} is reserved for {use}", "publish another port")
             if is_stopped and not starts:
@@ -81,6 +92,8 @@ class PortCheck:
                 owner = other.spec.annotations.name
                 more = " (which is being removed)" if other.pending_delete else ""
                 advice = f"publish another port, or remove {owner} first"
+                if host_port_of(port) in map(host_port_of, ports_among(other.entrances)) and not more:
+                    more, advice = " until its release has ended", "publish another port, or wait for that release"
                 raise FailedPrecondition(what, f"{subject} is published by {mention(other.spec)}{more}", advice)
         for port in (port for port in spec.endpoint.ports if port.range_last):
             uses = self._reserved | {(PORT_PROTOCOL_TCP, number): "routes" for number in ROUTE_PORTS}
@@ -102,15 +115,11 @@ def is_route_port(port: PortConfig) -> bool:
 
 def has_routes(reader: StoreReader) -> bool:
     """Returns whether the proxy runs, or may not have stopped yet."""
-    return any(service.spec.endpoint.routes for service in reader.all(Service))
+    return any(held_routes(service) for service in reader.all(Service))
 
 
 def _key(port: PortConfig) -> tuple[HostPort, bool]:
     return host_port_of(port), port.mode == PublishMode.PUBLISH_MODE_HOST
-
-
-def _describe(port: PortConfig) -> str:
-    return f"{port.published_port}/{protocol_name(port.protocol)}"
 
 
 def ports_to_try(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
@@ -148,7 +157,7 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
     responses = await try_ports(calls, nodes, [port for _, port in desired])
     warnings = []
     for number, (service, port) in enumerate(desired):
-        name = _describe(port)
+        name = port_name(port)
         is_ingress = port.mode != PublishMode.PUBLISH_MODE_HOST
         if programs := describe_programs(responses, number):
             reason = f"service {service}: port {name} is taken by {programs}"

@@ -16,10 +16,12 @@ from orch_manager.admission.ports import (
 from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state import task_states
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.syntax import route_name
 from orch_model.services.constraints import constraints_of, first_violated
+from orch_model.services.entrances import ports_among, routes_among
 from orch_model.services.modes import mention
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Node, Service
@@ -27,6 +29,15 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition
+
+
+def _with_kept_entrances(service: Service) -> ServiceSpec:
+    if not service.entrances:
+        return service.spec
+    spec = copy_spec(service.spec)
+    spec.endpoint.routes.extend(routes_among(service.entrances))
+    spec.endpoint.ports.extend(ports_among(service.entrances))
+    return spec
 
 
 def check_route_nodes(
@@ -44,7 +55,10 @@ def check_route_nodes(
         return []
     specs = {spec.annotations.name: spec for spec, _ in writes}
     stored = {item.spec.annotations.name: item for item in reader.all(Service) if not item.pending_delete}
-    after = [*specs.values(), *(item.spec for name, item in stored.items() if name not in specs and name not in pruned)]
+    after = [
+        *specs.values(),
+        *(_with_kept_entrances(item) for name, item in stored.items() if name not in specs and name not in pruned),
+    ]
     if not any(spec.endpoint.routes for spec in after):
         return []
     nodes = ingress_nodes(reader)

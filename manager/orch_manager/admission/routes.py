@@ -11,6 +11,8 @@ from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.effects import needs_new_tasks
+from orch_model.services.entrances import held_routes, routes_among
 from orch_model.services.modes import most_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED as SUCCEEDED
@@ -51,7 +53,7 @@ def admit_routes(
         for route in item.spec.endpoint.routes
     ]
     new = [
-        Claim(_owner(reader, spec, current, request), spec.annotations.name, route)
+        Claim(owner_after(reader, spec, current, request), spec.annotations.name, route)
         for spec, current in writes
         for route in spec.endpoint.routes
     ]
@@ -77,7 +79,8 @@ def admit_routes(
     return warnings + check_route_nodes(reader, writes, request.pruned, what)
 
 
-def _owner(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> Owner:
+def owner_after(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> Owner:
+    """Returns the owner of a service's routes once a request is stored."""
     if current is not None and current.stack_id:
         return route_owner(reader, current)
     stack = request.stack or spec.annotations.labels.get(NAMESPACE_LABEL)
@@ -94,6 +97,8 @@ def _conflict(claim: Claim, rival: Claim, request: RequestContext) -> tuple[str,
         return f"{subject}: it belongs to another stack", "choose another host, or ask an admin"
     owner = f"{rival.owner.kind} {rival.owner.name}"
     host = "the host" if rival.route.host == claim.route.host else f"it overlaps with {rival.route.host}, which"
+    if rival.is_leaving:
+        return f"{subject}: {host} belongs to {owner} until its release has ended", "wait, or choose another host"
     return f"{subject}: {host} belongs to {owner}", f"choose another host, or remove it from {owner} first"
 
 
@@ -109,14 +114,14 @@ def _check_totals(
         for item in reader.find(Service, team=request.team)
         if not item.pending_delete
     }
-    kept = {name: load for name, load in stored.items() if name not in request.pruned}
+    # A pruned service counts, because it keeps its routes until the release has succeeded.
     before, after = (
         (
             len({host for routes, _ in loads for host, _ in routes}),
             len({route for routes, _ in loads for route in routes}),
             sum(len(routes) * tasks for routes, tasks in loads),
         )
-        for loads in (stored.values(), (kept | written).values())
+        for loads in (stored.values(), (stored | written).values())
     )
     limits = (defaults.TEAM_HOSTS, defaults.TEAM_ROUTES, defaults.TEAM_SERVERS)
     for noun, had, has, limit in zip(("hosts", "routes", "routes times tasks"), before, after, limits, strict=True):
@@ -126,12 +131,15 @@ def _check_totals(
 
 
 def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tuple[set[tuple[str, str]], int]:
-    """Returns a service's hosts and paths, with those that an automatic rollback could restore, and its tasks."""
+    """Returns a service's hosts and paths, with those that it keeps or a rollback could restore, and its tasks."""
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
         specs += [current.spec] if current.outcome == SUCCEEDED else [current.spec, current.previous.spec]
     tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
-    return {(route.host, route.path) for each in specs for route in each.endpoint.routes}, tasks
+    routes = [route for each in specs for route in each.endpoint.routes]
+    if current is not None:
+        routes += held_routes(current) if needs_new_tasks(current.spec, spec) else routes_among(current.entrances)
+    return {(route.host, route.path) for route in routes}, tasks
 
 
 def _check_certificate(

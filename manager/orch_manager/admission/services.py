@@ -25,7 +25,7 @@ from orch_manager.admission.pods import admit_pods
 from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.privileges import check_not_denied, socket_warnings
 from orch_manager.admission.reservations import ReservationCheck
-from orch_manager.admission.routes import RequestContext, admit_routes
+from orch_manager.admission.routes import RequestContext, admit_routes, owner_after
 from orch_manager.admission.standalone import (
     check_chosen_node,
     check_ports_on_node,
@@ -151,7 +151,8 @@ def admit_services(
     Raises:
         OrchError: a service is refused.
     """
-    networks, ports, reservations = dict(new_networks or {}), PortCheck(reader), ReservationCheck(reader)
+    networks, reservations = dict(new_networks or {}), ReservationCheck(reader)
+    ports = PortCheck(reader, _stack_name(reader, writes, request), [write.spec for write in writes], request.pruned)
     models = [model_of(reader, write.spec, write.current) for write in writes]
     # This comes first, because later errors describe the objects that the specs name.
     owner_warnings = _admit_for_owner(reader, [write.spec for write in writes], request.team, networks, what)
@@ -186,6 +187,12 @@ def admit_services(
         for descriptor in (preference.spread_descriptor for preference in write.spec.task.placement.preferences)
         if preference_problem(descriptor)
     ]
+
+
+def _stack_name(reader: StoreReader, writes: Sequence[ServiceWrite], request: RequestContext) -> str:
+    """Returns the stack of all the services, or an empty string."""
+    owners = {owner_after(reader, write.spec, write.current, request) for write in writes}
+    return next((owner.name for owner in owners if owner.kind == "stack" and len(owners) == 1), "")
 
 
 def _admit_for_owner(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -29,6 +29,7 @@ from orch_model.access.teams import first_word
 from orch_model.cluster_settings import ACME_OFF
 from orch_model.ingress.listing import certificate_ids
 from orch_model.ingress.syntax import is_local_host, is_wildcard
+from orch_model.services.entrances import held_routes
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
@@ -103,7 +104,7 @@ class Issuer:
 
     async def retry(self, services: Iterable[Service]) -> bool:
         """Repeats the failed orders of services that a user has deployed. Returns whether there were any."""
-        routed = {route.host for service in services for route in service.spec.endpoint.routes}
+        routed = {route.host for service in services for route in held_routes(service)}
         if hosts := [host for host in sorted(routed) if self._record(host).error]:
             with suppress(StoreError, ProposalError):  # the deploy has succeeded, and shows the old error
                 await self._write(hosts, lambda record, _keys, now_ms: decisions.retry(record, now_ms))
@@ -123,9 +124,7 @@ class Issuer:
             self._mark_service(service)
 
     def _mark_service(self, service: Service) -> None:
-        self._mark(
-            sorted({each.host for some in (service.spec.endpoint.routes, service.certificates) for each in some})
-        )
+        self._mark(sorted({each.host for some in (held_routes(service), service.certificates) for each in some}))
 
     async def _follow(self, watch: Watch) -> None:
         async for event in watch:
@@ -169,8 +168,7 @@ class Issuer:
         services = [service for service in reader.find(Service, host=host) if not service.pending_delete]
         if not services:
             return None
-        routes = (route for service in services for route in service.spec.endpoint.routes if route.host == host)
-        secret = reader.get(Secret, max(route.certificate_id for route in routes))
+        secret = reader.get(Secret, _certificate_id(services, host))
         config = ingress_config(reader)
         directory = config.acme_directory or self._directory
         if secret is not None or directory == ACME_OFF or is_local_host(host) or is_wildcard(host):
@@ -322,10 +320,21 @@ def _due_work(item: HostCertificate, wanted: Wanted, now_ms: int) -> tuple[bool,
     )
 
 
+def _certificate_id(services: Sequence[Service], host: str) -> str:
+    """Returns the secret that a host's routes name, if any. A route that is leaving has the lower priority."""
+    declared = [route for service in services if not service.is_retiring for route in service.spec.endpoint.routes]
+    held = [route for service in services for route in held_routes(service)]
+    return next((route.certificate_id for route in declared + held if route.host == host and route.certificate_id), "")
+
+
 def _routing(service: StoreObject | None) -> object:
-    if not isinstance(service, Service) or not service.spec.endpoint.routes:
+    if not isinstance(service, Service) or not held_routes(service):
         return None
-    return service.pending_delete, [(route.host, route.certificate_id) for route in service.spec.endpoint.routes]
+    return (
+        service.pending_delete,
+        service.is_retiring,
+        [(route.host, route.certificate_id) for route in held_routes(service)],
+    )
 
 
 def _changes_settings(event: Event) -> bool:

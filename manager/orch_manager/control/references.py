@@ -12,11 +12,13 @@ from orch_manager.state.objects import missing_references, used_ids
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
+from orch_model.services.entrances import routes_among
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import has_candidate
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import EndpointSpec
 from orch_rpc.errors import NotFound
 
 
@@ -38,6 +40,8 @@ def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
     """Yields the specs that tasks are created from, each with the name of its service."""
     for service in reader.all(Service):
         yield name_of(service), service.spec
+        if routes := routes_among(service.entrances):
+            yield name_of(service), ServiceSpec(endpoint=EndpointSpec(routes=routes))
         if has_candidate(service) or (is_waiting(service) and has_fallback(service)):
             yield name_of(service), service.previous.spec
 

@@ -1,4 +1,4 @@
-"""Adds to assignments what an agent of 0.1.0 needs instead of teams: grants, and quotas by prefix."""
+"""Adds to assignments what an agent of 0.1.0 needs: grants and quotas by prefix instead of teams, and ports."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from orch_model.access.privileges import required_by_task
 from orch_model.access.risks import rule_for
 from orch_model.access.teams import has_quota
 from orch_model.compatibility import is_converted
-from orch_proto.dispatcher_pb2 import AssignedPolicy
+from orch_model.ingress.syntax import route_name
+from orch_proto.dispatcher_pb2 import AssignedPolicy, ServiceEndpoints
 from orch_proto.objects_pb2 import Stack, Task
 
 
@@ -21,6 +22,14 @@ def complete_task(reader: StoreReader, task: Task) -> None:
     else:
         stack = reader.get(Stack, task.stack_id)
         task.owner_name = name_of(stack) if stack else task.service_name
+
+
+def complete_header(header: ServiceEndpoints, previous_version: int) -> None:
+    """Repeats the ports at which the previous version answers routes."""
+    if header.routes and previous_version in header.targets:
+        ports = header.targets[previous_version].ports
+        header.previous_spec_version = previous_version
+        header.previous_ports.update({name: ports[name] for name in map(route_name, header.routes) if ports.get(name)})
 
 
 def complete_policy(policy: AssignedPolicy) -> None:

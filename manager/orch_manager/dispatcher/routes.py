@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.rules import routes_to_tasks
-from orch_model.ingress.syntax import route_name
 from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.services.entrances import holds_route_to_tasks
 from orch_proto.objects_pb2 import Network, Service
 
 
@@ -15,19 +14,7 @@ def takes_requests(service: Service | None) -> bool:
     """Returns whether a route leads to a service's tasks, or did a moment ago."""
     if service is None:
         return False
-    return bool(service.unrouted_at_unix_ms) or (not service.pending_delete and routes_to_tasks(service.spec))
-
-
-def previous_ports(service: Service) -> dict[str, int]:
-    """Returns, by route, the ports that the previous version's tasks listen on instead of the present ones."""
-    if service.previous.spec_version == service.spec_version:
-        return {}
-    before = {route_name(route): route.port for route in service.previous.spec.endpoint.routes if route.port}
-    now = {route_name(route): route.port for route in service.spec.endpoint.routes if route.port}
-    # A new route follows the others that have its port.
-    moved = {port: before[name] for name, port in now.items() if name in before}
-    ports = {name: before.get(name) or moved.get(port, port) for name, port in now.items()}
-    return {name: port for name, port in ports.items() if port != now[name]}
+    return bool(service.unrouted_at_unix_ms) or (not service.pending_delete and holds_route_to_tasks(service))
 
 
 def route_network(reader: StoreReader, network_ids: Iterable[str]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_manager.releases.dependencies import start_waiting
+from orch_manager.releases.entrances import keep_entrances
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.promotion import with_canary_promoted
 from orch_manager.releases.revisions import revise
@@ -40,6 +41,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
 
     _set_spec_version(edited, service)
     edited = _with_rollout(edited, service, now_ms, is_rollback=is_rollback)
+    keep_entrances(edited, service)
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     replaces_tasks = effects.needs_new_tasks(service.spec, spec) and not effects.only_limits_differ(service.spec, spec)
     if is_rollback or (has_fallback(service) and edited.revision == service.stable_revision):

@@ -23,6 +23,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import has_canary
+from orch_model.services.entrances import served_routes
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
 from orch_model.services.verdict import is_judged_by_requests
 from orch_proto import defaults
@@ -213,7 +214,8 @@ class RequestJudge:
 
     def _promote_if_due(self, transaction: Transaction, service: Service, comparison: Comparison) -> int | None:
         """Returns when to try again, if the canary lacks only time."""
-        if routes_to_tasks(service.spec) and not comparison.has_done_well():
+        is_routed = routes_to_tasks(service.spec) and served_routes(service)
+        if is_routed and not comparison.has_done_well():
             return None
         due_ms = promotion_time_ms(service, transaction.find(Task, service_id=service.id))
         if due_ms is None or due_ms > transaction.now_unix_ms:

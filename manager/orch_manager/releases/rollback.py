@@ -6,12 +6,14 @@ keeps the replica count. Slots that still run the restored revision keep their t
 
 from __future__ import annotations
 
+from orch_manager.releases.entrances import keep_entrances
 from orch_manager.releases.revisions import return_to_stable
 from orch_manager.state.containers import taken_ports
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import fit_restored_routes, note_last_route
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.compatibility import is_converted
 from orch_model.network.published_ports import protocol_name
 from orch_model.services import effects
 from orch_model.services.releases import (
@@ -58,7 +60,8 @@ def note_requested_rollback(edited: Service, now_ms: int) -> None:
 def with_automatic_rollback(reader: StoreReader, service: Service, message: str, now_ms: int) -> Service:
     """Returns a copy of a service that returns to its stable revision. `message` says why.
 
-    Nobody could be refused here, so it goes without the routes and ports that others have taken since.
+    Nobody could be refused here, so it goes without the routes and ports that others have taken since. Those are
+    the ones that have moved within the stack, were removed on their own, or were given up under 0.1.0.
     """
     edited = copy_of(service)
     return_to_stable(edited)
@@ -77,6 +80,8 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     status.state, status.message = UpdateState.UPDATE_STATE_ROLLBACK_STARTED, message
     status.started_at_unix_ms, status.completed_at_unix_ms = now_ms, 0
     status.is_automatic_rollback = True
+    if is_converted(cluster_of(reader)):
+        keep_entrances(edited, service)
     return edited
 
 
@@ -85,7 +90,7 @@ def _drop_taken_ports(reader: StoreReader, service: Service, restored: ServiceSp
     ports = restored.endpoint.ports
     if not ports or ports == service.spec.endpoint.ports:
         return []
-    taken = taken_ports(reader)
+    taken = taken_ports(reader, service.stack_id, ports)
     lost = [index for index, port in enumerate(ports) if taken.owner_of(port, service.id)]
     names = [f"{ports[index].published_port}/{protocol_name(ports[index].protocol)}" for index in lost]
     for index in reversed(lost):

@@ -22,6 +22,7 @@ from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
+from orch_manager.releases.entrances import EntranceMover
 from orch_manager.releases.requests import RequestJudge
 from orch_manager.releases.stack_outcomes import StackOutcomeRecorder
 from orch_manager.store.store import Store
@@ -117,6 +118,7 @@ class LeaderServices:
                 on_removal=self._metrics.service_removed,
                 awaits_reports=requests.awaits_reports,
             ),
+            EntranceMover(),
             StackOutcomeRecorder(),
             Allocator(),
             Scheduler(self._metrics.scheduled),

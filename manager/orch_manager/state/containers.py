@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.devices import claim
-from orch_model.network.published_ports import ClusterPorts
+from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
+from orch_model.services.entrances import held_ports, ports_among
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -29,13 +33,31 @@ def is_stopped_container(reader: StoreReader, service: Service) -> bool:
     return tasks is not None and not any(has_claims(reader, task) for task in tasks)
 
 
-def taken_ports(reader: StoreReader) -> ClusterPorts:
-    """Returns the ports that services and started containers have or ask for, with their IDs as the owners."""
-    taken = ClusterPorts()
+def taken_ports(
+    reader: StoreReader, stack_id: str = "", wanted: Iterable[PortConfig] = (), replaced: Collection[str] = ()
+) -> ClusterPorts:
+    """Returns the ports that services and started containers hold, with their IDs as the owners.
+
+    Args:
+        reader: the cluster state.
+        stack_id: the stack that asks. The ingress ports that can move to it from its own services are left out.
+        wanted: the ports that it asks for.
+        replaced: the names of the services that the same request changes or prunes.
+    """
+    taken, movable = ClusterPorts(), {host_port_of(port) for port in wanted if port.mode != PUBLISH_MODE_HOST}
     for service in reader.all(Service):
-        if not is_stopped_container(reader, service):
-            taken.add([*service.endpoint.ports, *service.spec.endpoint.ports], service.id)
+        ports = [] if is_stopped_container(reader, service) else held_ports(service)
+        if stack_id and service.stack_id == stack_id and not is_standalone(service) and not service.pending_delete:
+            free = movable & _ports_given_up(service, replaced)
+            ports = [port for port in ports if port.mode == PUBLISH_MODE_HOST or host_port_of(port) not in free]
+        taken.add(ports, service.id)
     return taken
+
+
+def _ports_given_up(service: Service, replaced: Collection[str]) -> set[HostPort]:
+    kept = set(map(host_port_of, ports_among(service.entrances)))
+    declared = set(map(host_port_of, service.spec.endpoint.ports))
+    return kept | declared if service.is_retiring or service.spec.annotations.name in replaced else kept - declared
 
 
 def _take_devices(reader: StoreReader, task: Task) -> str:

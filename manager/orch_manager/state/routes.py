@@ -9,6 +9,7 @@ from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
+from orch_model.services.entrances import holds_route_to_tasks, routes_among
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.specs_pb2 import IngressConfig, ServiceSpec
 from orch_proto.types_pb2 import Route
@@ -28,6 +29,8 @@ class Claim(NamedTuple):
     owner: Owner
     service: str
     route: Route
+    #: The service only holds it until a release has ended. Another service of the same owner may take it over.
+    is_leaving: bool = False
 
 
 def ingress_config(reader: StoreReader) -> IngressConfig:
@@ -64,10 +67,16 @@ class Claims:
         self._below: dict[str, dict[Owner, Claim]] = {}
         #: One claim of each host that names a certificate.
         self.certificates: dict[str, Claim] = {}
+        #: One claim of each host that has routes which are leaving. Those are not in `hosts`.
+        self._leaving: dict[str, Claim] = {}
         for service in reader.all(Service):
             name = service.spec.annotations.name
-            for route in () if service.pending_delete or name in skipped else service.spec.endpoint.routes:
-                self.add(Claim(route_owner(reader, service), name, route))
+            if service.pending_delete or name in skipped:
+                continue
+            for route in service.spec.endpoint.routes:
+                self.add(Claim(route_owner(reader, service), name, route, is_leaving=service.is_retiring))
+            for route in routes_among(service.entrances):
+                self.add(Claim(route_owner(reader, service), name, route, is_leaving=True))
 
     def __iter__(self) -> Iterator[Claim]:
         return (claim for paths in self.hosts.values() for claim in paths.values())
@@ -75,14 +84,17 @@ class Claims:
     def add(self, claim: Claim) -> None:
         """Records a claim."""
         host = claim.route.host
-        self.hosts.setdefault(host, {})[claim.route.path] = claim
         self._below.setdefault(wildcard_of(host), {})[claim.owner] = claim
+        if claim.is_leaving:
+            self._leaving[host] = claim
+            return
+        self.hosts.setdefault(host, {})[claim.route.path] = claim
         if claim.route.certificate_id:
             self.certificates[host] = claim
 
     def holder(self, host: str) -> Claim | None:
         """Returns one of the claims to exactly this host."""
-        return next(iter(self.hosts.get(host, {}).values()), None)
+        return next(iter(self.hosts.get(host, {}).values()), self._leaving.get(host))
 
     def rival(self, claim: Claim) -> Claim | None:
         """Returns what rules out a claim: another owner's claim to an overlapping host, or the same route."""
@@ -129,7 +141,7 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
 
 def note_last_route(edited: Service, service: Service, now_ms: int) -> None:
     """Lets the requests in flight finish if the change from `service` takes its last route, or prunes it."""
-    if routes_to_tasks(service.spec) and (edited.pending_delete or not routes_to_tasks(edited.spec)):
+    if holds_route_to_tasks(service) and (edited.pending_delete or not routes_to_tasks(edited.spec)):
         edited.unrouted_at_unix_ms = now_ms
 
 

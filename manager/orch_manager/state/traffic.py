@@ -13,6 +13,7 @@ from orch_manager.state.answers import AnswerHistory
 from orch_manager.state.cpu_usage import CpuTable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
+from orch_model.services.entrances import held_routes
 from orch_model.services.releases import compared_versions, has_candidate
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic
@@ -174,5 +175,5 @@ class TrafficTable:
 
 
 def _routes_of(service: Service | None) -> set[_Route]:
-    routes = () if service is None else service.spec.endpoint.routes
+    routes = () if service is None else held_routes(service)
     return {(route.host, route.path) for route in routes if not route.redirect}

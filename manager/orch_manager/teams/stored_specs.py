@@ -8,6 +8,7 @@ from orch_manager.admission.allowance import Allowance, Excess, describe_excesse
 from orch_manager.admission.quotas import requested_usage
 from orch_manager.releases.revisions import forget_previous
 from orch_manager.state import task_states
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
@@ -17,10 +18,12 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import first_violated
+from orch_model.services.entrances import ports_among, routes_among
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.services.releases import active_specs
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import TaskSpec, Team
+from orch_proto.types_pb2 import EndpointSpec
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -45,6 +48,10 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
     if not isinstance(item, Service):
         return list(allowance.excesses(item.spec))
     found = [excess for spec in active_specs(item) for excess in allowance.excesses(spec)]
+    if given := [each for each in item.entrances if each.is_given]:
+        spec = copy_spec(item.spec)
+        spec.endpoint.CopyFrom(EndpointSpec(routes=routes_among(given), ports=ports_among(given)))
+        found += allowance.excesses(spec)
     earlier = (task for task in active_templates(reader, item) if task != item.spec.task)
     found += [excess for task in earlier for excess in allowance.task_excesses(task)]
     found += [Excess(f"a pod with {name_of(mate)}") for mate in pod_services(reader, item) if mate.team != item.team]

@@ -55,11 +55,6 @@ FAULTS = [
         lambda s: any(each.role == "migration" and each.release == s.last.file.release for each in s.started),
     ),
     Fault(
-        "port-changes-before-tasks",
-        ["keeps_serving: the port is dead beside good tasks"],
-        lambda s: all(each.port != s.last.file.port for each in s.now.good_sites),
-    ),
-    Fault(
         "sidecar-bypasses-canary", ["goes_as_far_as_asked: the sidecar has passed the canary"], lambda s: s.shape.pod
     ),
     Fault("service-rollback-splits-pod", ["rollback_restores: the sidecar has not returned"], lambda s: s.shape.pod),

@@ -87,12 +87,14 @@ class ProgramNode(SimulatedAgent):
             for task_id in tasks.values():
                 yield Backend("name", service.service_id, task_id)
             for port in published_ports(service, here, networks):
+                targets = {each.address: each.port for each in port.other_targets}
                 for address in port.endpoints:
-                    yield Backend("port", service.service_id, tasks[address], port.target)
+                    yield Backend("port", service.service_id, tasks[address], targets.get(address, port.target))
             endpoints = route_endpoints(service, here, networks)
-            weights = desired.weights(endpoints, service.canary if service.HasField("canary") else None)
             for route in desired.valid_routes(service).values():
-                for each in endpoints:
+                able = [each for each in endpoints if desired.port_of(route, each, service)]
+                weights = desired.weights(able, service.canary if service.HasField("canary") else None)
+                for each in able:
                     if each.task_id in weights:
                         target = desired.port_of(route, each, service)
                         yield Backend("route", service.service_id, each.task_id, target, each.spec_version)

@@ -30,6 +30,7 @@ from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.releases.changes import with_new_run, with_new_spec
 from orch_manager.releases.dependencies import restarts_with, start_waiting
+from orch_manager.releases.entrances import move_entrances
 from orch_manager.releases.judge import retry_if_unwell
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.state.owners import owner_by_name
@@ -140,6 +141,8 @@ class DeploymentPlanner:
         self._write_stack()
         # Added last because resuming changes no spec and must not create a stack version.
         self._result.updates += self._resumed
+        written = (*self._result.creates, *self._result.updates)
+        self._result.updates += move_entrances(self._reader, self._result.stack_id, written, self._now_ms)
         for item in (*self._result.creates, *self._result.updates):
             if isinstance(item, Service) and is_job(item):
                 item.deploy_request_id = self._request.request_id

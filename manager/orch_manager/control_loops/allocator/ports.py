@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Sequence
 
 from orch_model.network.published_ports import ClusterPorts, host_port_of, protocol_name
+from orch_model.services.entrances import port_kind
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
@@ -44,6 +45,7 @@ class PortAllocations:
         current: Sequence[PortConfig],
         *,
         is_container: bool = False,
+        kept: Sequence[PortConfig] = (),
     ) -> tuple[list[PortConfig], str]:
         """Allocates a service's published ports.
 
@@ -52,6 +54,7 @@ class PortAllocations:
             desired: the ports in its spec. Published port 0 requests a dynamic port.
             current: its current ports, whose dynamic numbers are preserved.
             is_container: the owner is a standalone container.
+            kept: its ports in `Service.entrances`. Another service of its stack may have them too.
 
         Returns:
             The allocated ports, and the reason for a failure or an empty string.
@@ -60,23 +63,25 @@ class PortAllocations:
         retained: dict[tuple[int, int, int, str], list[int]] = {}
         for port in current:
             if host_port_of(port)[1:] not in named:
-                retained.setdefault(_kind(port), []).append(port.published_port)
+                retained.setdefault(port_kind(port), []).append(port.published_port)
         # A new dynamic port must not take a number that a later port in the list already has.
-        kinds = {_kind(port) for port in desired if not port.published_port}
-        reserved = named | {host_port_of(port)[1:] for port in current if _kind(port) in kinds}
+        kinds = {port_kind(port) for port in desired if not port.published_port}
+        reserved = named | {host_port_of(port)[1:] for port in current if port_kind(port) in kinds}
+        shared = set(map(host_port_of, kept))
+        reserved |= {port[1:] for port in shared}
         free = {pool: self._free_numbers(pool, service_id, reserved) for pool in set(map(_pool, desired))}
         result: list[PortConfig] = []
         for spec in desired:
             port = PortConfig()
             port.CopyFrom(spec)
             if not port.published_port:
-                before = retained.get(_kind(port))
+                before = retained.get(port_kind(port))
                 port.published_port = before.pop(0) if before else next(free[_pool(port)], 0)
                 if not port.published_port:
                     _, first, last = _pool(port)
                     return [], f"no port is left between {first} and {last}: specify a published port"
                 reserved.add(host_port_of(port)[1:])  # pools may overlap
-            elif not is_container and (owner := self.owner_of(port, service_id)):
+            elif not is_container and host_port_of(port) not in shared and (owner := self.owner_of(port, service_id)):
                 return [], f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
             result.append(port)
         self.hold(service_id, result, is_container=is_container)
@@ -95,8 +100,3 @@ class PortAllocations:
 def _pool(port: PortConfig) -> _Pool:
     first, last = port.range_first or defaults.DYNAMIC_PORT_FIRST, port.range_last or defaults.DYNAMIC_PORT_LAST
     return port.protocol or PortProtocol.PORT_PROTOCOL_TCP, first, last
-
-
-def _kind(port: PortConfig) -> tuple[int, int, int, str]:
-    """Returns the key that identifies a dynamic port across updates."""
-    return port.target_port, port.protocol, port.mode, port.host_ip

@@ -16,6 +16,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
+from orch_model.services.entrances import routes_among
 from orch_model.services.releases import active_specs
 from orch_proto.objects_pb2 import Config, Login, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
 
@@ -211,6 +212,7 @@ def _users(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -
     for service in transaction.all(Service):
         previous = tolerate(service, used_ids, service.previous.spec) or set()
         needed = previous if len(active_specs(service)) > 1 else previous & for_rollback
+        needed.update(route.certificate_id for route in routes_among(service.entrances))
         users |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)
     for task in _unfinished(transaction):
         if len(users) == len(wanted):

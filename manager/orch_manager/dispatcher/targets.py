@@ -1,0 +1,73 @@
+"""Finds the port at which the tasks of each revision answer a service's routes and published ports.
+
+An entrance leads to the revisions that declare it. While none of those serves, it leads to the others that are known
+to listen on its port.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from orch_manager.state import task_states
+from orch_manager.store.tables import StoreReader
+from orch_model.ingress.syntax import route_name
+from orch_model.services.entrances import numbered_ports, port_name, ports_among, routes_among
+from orch_model.services.modes import is_job, is_standalone
+from orch_proto.dispatcher_pb2 import ServiceEndpoints
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, EndpointSpec, PortConfig, Route
+
+#: A protocol and a port of a task, by the name of the entrance.
+_Targets = dict[str, tuple[int, int]]
+
+
+def add_targets(
+    reader: StoreReader, service: Service, header: ServiceEndpoints, versions: set[int], serving: Collection[int]
+) -> None:
+    """Fills in `header.targets`, given the versions of the service's tasks, and of those that get traffic."""
+    if is_job(service) or is_standalone(service) or (versions <= {service.spec_version} and not service.entrances):
+        return
+    usual = _targets(header.routes, header.ports)
+    if not usual:
+        return
+    specs = {version: _endpoint_spec(reader, service, version) for version in versions | {service.spec_version}}
+    own = {version: _targets(spec.routes, numbered_ports(service, spec.ports)) for version, spec in specs.items()}
+    exclusive = {name for version in serving for name in own[version]}
+    exclusive.update(port_name(port) for port in header.ports if port.mode == PUBLISH_MODE_HOST)
+    given = [each for each in service.entrances if each.is_given]
+    # A giver may have no task left that declares the entrance, and nothing else could answer.
+    last_resort = _targets(routes_among(given), ports_among(given))
+    for version, spec in specs.items():
+        guessed = last_resort | _by_analogy(usual, own[version])
+        found = {name: target for name, target in guessed.items() if name not in exclusive} | own[version]
+        ports = {name: found[name][1] if name in found else 0 for name in usual if found.get(name) != usual[name]}
+        if ports or spec.proxy_protocol != header.proxy_protocol:
+            header.targets[version].ports.update(ports)
+            header.targets[version].proxy_protocol = spec.proxy_protocol
+
+
+def _targets(routes: Iterable[Route], ports: Iterable[PortConfig]) -> _Targets:
+    targets: _Targets = {route_name(route): (PORT_PROTOCOL_TCP, route.port) for route in routes if route.port}
+    return targets | {port_name(port): (port.protocol or PORT_PROTOCOL_TCP, port.target_port) for port in ports}
+
+
+def _by_analogy(usual: _Targets, own: _Targets) -> _Targets:
+    """Returns a revision's targets for entrances that it lacks. Each follows the others that have its port."""
+    known = {target: target for target in own.values()} | {usual[name]: own[name] for name in own if name in usual}
+    return {name: known[target] for name, target in usual.items() if target in known}
+
+
+def _endpoint_spec(reader: StoreReader, service: Service, version: int) -> EndpointSpec:
+    """Returns what a version declares. A stored revision comes first, because a task misses changes in place."""
+    for revision in (service, service.previous):
+        if revision.spec_version == version:
+            return revision.spec.endpoint
+    tasks = (task for task in reader.find(Task, service_id=service.id) if task.spec_version == version)
+    task = task_states.newest([task for task in tasks if task.networks])
+    if task is None:
+        return service.spec.endpoint
+    for spec in (service.spec, service.previous.spec):
+        if task.spec.container == spec.task.container and task.endpoint.spec.ports == spec.endpoint.ports:
+            return spec.endpoint  # a restart has given the revision another version
+    own = task.endpoint
+    return EndpointSpec(routes=own.spec.routes, ports=own.ports, proxy_protocol=own.spec.proxy_protocol)

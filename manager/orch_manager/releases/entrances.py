@@ -1,0 +1,298 @@
+"""Decides how long a service keeps a route or a published port, and when that passes to another service.
+
+- What only the previous revision declares stays until the rollout has ended.
+- Several services of a stack can hold an entrance. Exactly one serves it, and the others stand by.
+- The *successor*, which declares it, gets it once all its tasks work. It returns to a *giver* if that rollout fails.
+- The givers let go when the successor has succeeded, or when a deploy leaves the entrance out.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from copy import deepcopy
+from functools import cached_property
+
+from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, replay
+from orch_manager.state.routes import note_last_route
+from orch_manager.store.schema import Kind, StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.ingress.syntax import route_name
+from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
+from orch_model.services.canary import has_canary
+from orch_model.services.entrances import numbered_ports, ports_among, served_ports, served_routes
+from orch_model.services.modes import desired_tasks, is_standalone
+from orch_model.services.releases import UNFINISHED
+from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
+from orch_model.services.verdict import has_lasted
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import Entrance, Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, PUBLISH_MODE_HOST, PortConfig, Route
+
+_Key = str | HostPort
+
+
+def _by_key(entrances: Iterable[Entrance]) -> dict[_Key, Entrance]:
+    return {
+        route_name(each.route) if each.HasField("route") else host_port_of(each.port): deepcopy(each)
+        for each in entrances
+    }
+
+
+def _entrances(routes: Iterable[Route], ports: Iterable[PortConfig]) -> dict[_Key, Entrance]:
+    return _by_key([*(Entrance(route=route) for route in routes), *(Entrance(port=port) for port in ports)])
+
+
+def _declared(service: Service, spec: ServiceSpec) -> dict[_Key, Entrance]:
+    return _entrances(spec.endpoint.routes, numbered_ports(service, spec.endpoint.ports))
+
+
+def _served(service: Service) -> dict[_Key, Entrance]:
+    return _entrances(served_routes(service), served_ports(service))
+
+
+def _can_move(entrance: Entrance) -> bool:
+    """A port in host mode belongs to single tasks, which the scheduler keeps apart."""
+    return entrance.port.mode != PUBLISH_MODE_HOST
+
+
+def _store(service: Service, entrances: dict[_Key, Entrance]) -> None:
+    del service.entrances[:]
+    service.entrances.extend(entrances.values())
+
+
+# ---- between the revisions of one service ------------------------------------------------------------
+
+
+def keep_entrances(edited: Service, service: Service) -> None:
+    """Makes `edited`, which is `service` with another spec, keep what the tasks of its previous revision serve."""
+    declared, listed = _declared(service, edited.spec), _by_key(service.entrances)
+    kept = {key: each for key, each in listed.items() if each.is_given or (each.is_standby and key in declared)}
+    if edited.update_status.state in UNFINISHED:
+        served, published = _served(service), PortIndex()
+        for port in ports_among(declared.values()):
+            published.add(host_port_of(port), service.id)
+        for key, each in _declared(service, edited.previous.spec).items():
+            if key in declared:
+                is_replaced = _can_move(declared[key]) or not _can_move(each)  # the routing mesh outlasts host mode
+            else:
+                is_replaced = any(published.clashes(host_port_of(each.port)))
+            is_removed_in_place = edited.spec_version == service.spec_version and key not in listed
+            if key in served and not is_replaced and not is_removed_in_place:
+                kept.setdefault(key, Entrance(route=served[key].route) if each.HasField("route") else each)
+    _store(edited, kept)
+
+    # A kept port that is declared again keeps its number, and does not close until the allocator has run.
+    returned = {key: each for key, each in listed.items() if key in declared and not each.is_standby}
+    if ports_among(returned.values()):
+        del edited.endpoint.ports[:]
+        edited.endpoint.ports.extend(ports_among((_entrances((), service.endpoint.ports) | returned).values()))
+
+
+# ---- between the services of a stack -----------------------------------------------------------------
+
+
+class _Holder:
+    """A service, and what `Service.entrances` is to become."""
+
+    def __init__(self, reader: StoreReader, service: Service, now_ms: int) -> None:
+        self._reader, self._now_ms = reader, now_ms
+        self.service = service
+        self.declared = _declared(service, service.spec)
+        self.listed = _by_key(service.entrances)
+        self.is_leaving = service.is_retiring or service.pending_delete
+        self.has_succeeded = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
+
+    @cached_property
+    def _tasks(self) -> list[Task]:
+        return [task for task in self._reader.find(Task, service_id=self.service.id) if task_states.is_serving(task)]
+
+    @cached_property
+    def stable_entrances(self) -> dict[_Key, Entrance]:
+        return _declared(self.service, self.service.previous.spec) if has_fallback(self.service) else {}
+
+    @property
+    def can_answer(self) -> bool:
+        return not self.service.pending_delete and bool(self._tasks or self.service.spec.idle_after_ms)
+
+    @property
+    def is_failing(self) -> bool:
+        has_failed = self.service.outcome in (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED)
+        return has_failed or self.service.trial.cause == objects.CAUSE_RESTARTING
+
+    @cached_property
+    def is_ready(self) -> bool:
+        """Whether the latest revision can take all requests. A task without a health check may not listen yet."""
+        service = self.service
+        if self.is_failing or is_waiting(service) or has_canary(service):
+            return False
+        working = sum(
+            task.status.health.state == HEALTH_STATE_HEALTHY or has_lasted(task, service, self._now_ms)
+            for task in self._tasks
+            if belongs_to(task, service)
+        )
+        desired = desired_tasks(service)
+        return desired is not None and working >= desired
+
+    def stands_by(self, key: _Key) -> bool:
+        return key in self.listed and self.listed[key].is_standby
+
+    def rank(self, key: _Key) -> tuple[bool, ...]:
+        """Orders the givers of an entrance. There are several if a deploy has replaced an earlier successor."""
+        is_given = key in self.listed and self.listed[key].is_given
+        has_worked = self.service.HasField("stable_revision")
+        return not self.service.pending_delete, self.can_answer, is_given, has_worked, not self.stands_by(key)
+
+    def entry(self, key: _Key) -> Entrance:
+        if key not in self.listed:
+            self.listed[key] = self.declared[key]
+        return self.listed[key]
+
+    def drop_expired(self) -> None:
+        """Forgets what only a rollout that has ended has needed."""
+        if self.service.update_status.state not in UNFINISHED:
+            for key, each in list(self.listed.items()):
+                if not each.is_given and not (each.is_standby and key in self.declared):
+                    del self.listed[key]
+
+
+def _server(key: _Key, successor: _Holder | None, givers: Sequence[_Holder]) -> _Holder | None:
+    """Chooses the holder that serves an entrance."""
+    giver = max(givers, key=lambda each: each.rank(key), default=None)
+    if giver is None or successor is None:
+        return giver or successor
+    if successor.has_succeeded or successor.is_ready or giver.service.pending_delete:
+        return successor
+    has_passed = all(each.stands_by(key) for each in givers)
+    keeps_it = has_passed and (key in successor.stable_entrances or not successor.is_failing)
+    return successor if successor.can_answer and (keeps_it or not giver.can_answer) else giver
+
+
+def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
+    successor = next((each for each in holders if key in each.declared and not each.is_leaving), None)
+    givers = [each for each in holders if each is not successor]
+    server = _server(key, successor, givers)
+    for giver in givers:
+        if successor is not None and successor.has_succeeded and key not in giver.declared:
+            del giver.listed[key]
+        elif len(holders) > 1 or key in giver.listed:
+            entry = giver.entry(key)
+            entry.is_standby = giver is not server
+            entry.is_given |= successor is not None
+    if successor is None:
+        return
+    if successor is not server:
+        successor.entry(key).is_standby = True
+    elif _can_move(successor.declared[key]):
+        successor.listed.pop(key, None)
+
+
+def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
+    """Gives each entrance to one of its holders. Returns copies of the services that change."""
+    groups: defaultdict[_Key, list[_Holder]] = defaultdict(list)
+    for holder in holders:
+        holder.drop_expired()
+        for key, each in (holder.declared | holder.listed).items():
+            if _can_move(each):
+                groups[key].append(holder)
+    for key, group in groups.items():
+        if not all(holder.service.pending_delete for holder in group):
+            _assign(key, group)
+    changed = []
+    for holder in holders:
+        if holder.listed != _by_key(holder.service.entrances):
+            edited = copy_of(holder.service)
+            _store(edited, holder.listed)
+            if not edited.pending_delete:
+                note_last_route(edited, holder.service, now_ms)
+            changed.append(edited)
+    return changed
+
+
+def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int) -> list[_Holder]:
+    return [_Holder(reader, each, now_ms) for each in sorted(services, key=lambda it: it.id) if not is_standalone(each)]
+
+
+def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreObject], now_ms: int) -> list[Service]:
+    """Begins the moves of a deploy. Edits the services among `written`, and returns the others that must change."""
+    before = {service.id: service for service in reader.find(Service, stack_id=stack_id)}
+    edited = {item.id: item for item in written if isinstance(item, Service)}
+    holders = _holders(reader, (before | edited).values(), now_ms)
+    wanted = {key for it in holders if not it.is_leaving for key, each in it.declared.items() if _can_move(each)}
+    for holder in holders:
+        for key in holder.listed.keys() - wanted:
+            holder.listed[key].is_given = False
+            if key not in holder.declared and key not in holder.stable_entrances:
+                del holder.listed[key]
+        for key, each in _served(before.get(holder.service.id, Service())).items():
+            if key in wanted and key not in holder.declared and _can_move(each):
+                holder.listed.setdefault(key, each).is_given = True
+    others = []
+    for service in _settled(holders, now_ms):
+        if service.id in edited:
+            edited[service.id].CopyFrom(service)
+        else:
+            others.append(service)
+    return others
+
+
+class EntranceMover:
+    """The control loop that passes, returns and releases the entrances in `Service.entrances`."""
+
+    def __init__(self) -> None:
+        #: The groups in which a service lists entrances or retires. A group is a stack, or a service outside any.
+        self._watched: set[str] = set()
+        #: The groups in which a service stands by. Only there do tasks matter.
+        self._moving: set[str] = set()
+        self._dirty: set[str] = set()
+
+    def reset(self, reader: StoreReader) -> None:
+        """Queues all services that list entrances."""
+        self._watched, self._moving, self._dirty = set(), set(), set()
+        replay(self.observe, reader.all(Service))
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Queues a watched group when one of its services changes, or a task starts or stops serving."""
+        item = new or old
+        if isinstance(item, Task) and item.stack_id in self._moving and _serves(old) != _serves(new):
+            self._dirty.add(item.stack_id)
+        elif kind is Service and isinstance(item, Service):
+            group_id = item.stack_id or object_id
+            if item.entrances or item.is_retiring:
+                self._watched.add(group_id)
+            if group_id in self._watched:
+                self._dirty.add(group_id)
+
+    def has_work(self) -> bool:
+        """Returns whether an entrance may have to move."""
+        return bool(self._dirty)
+
+    def step(self, transaction: Transaction) -> int | None:
+        """Stores the changes. Those of one stack are stored together, so that each entrance has one server."""
+        for group_id in sorted(self._dirty):
+            if not transaction.has_room():
+                break
+            single = transaction.get(Service, group_id)
+            services = [single] if single and not single.stack_id else transaction.find(Service, stack_id=group_id)
+            self._moving.discard(group_id)
+            concerned = next((each for each in services if each.entrances or each.is_retiring), None)
+            if concerned is None:
+                self._watched.discard(group_id)
+            else:
+                attempt(concerned, self._settle, transaction, group_id, services)
+            self._dirty.discard(group_id)
+        return None
+
+    def _settle(self, transaction: Transaction, group_id: str, services: Sequence[Service]) -> None:
+        holders = _holders(transaction, services, transaction.now_unix_ms)
+        for service in _settled(holders, transaction.now_unix_ms):
+            transaction.stage(service)
+        if any(each.is_standby for holder in holders for each in holder.listed.values()):
+            self._moving.add(group_id)
+
+
+def _serves(task: StoreObject | None) -> bool:
+    return isinstance(task, Task) and task_states.is_serving(task)
