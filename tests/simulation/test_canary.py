@@ -304,7 +304,7 @@ def test_each_version_keeps_its_port() -> None:
                 await cluster.deploy(version(2, 3, ROUTE.replace("80", str(port))))
                 assert (serving(cluster), ports(cluster)) == ({1: 2, 2: 1}, (port, {"shop.test": 80}))
             await cluster.roll_back()
-            assert ports(cluster) == (80, {"shop.test": 82})
+            assert (serving(cluster), ports(cluster)) == ({1: 3}, (80, {}))
 
     run(scenario())
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -24,6 +24,7 @@ from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
 from orch_agent.ingress.process import POLL_S, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
 from orch_model.ingress.listing import routes_digest
+from orch_model.ingress.syntax import route_name
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.node_pb2 import RoutesServedCall
@@ -204,6 +205,10 @@ class Ingress:
 
     async def _update(self, driver: Driver) -> bool:
         """Sends the changes. Returns False if HAProxy has reloaded instead."""
+        lost = {key: self._lost_routes(key) for key in self._changed}
+        if all_lost := set().union(*lost.values()):
+            # Two services may both have had a route for a moment. The one that keeps it must get it back.
+            self._changed.update(key for key, routes in self._served.items() if all_lost & {*map(route_name, routes)})
         missing = sum(driver.missing_backends(self._routes(key), key) for key in self._changed)
         if missing > len(driver.free):
             driver.save(extra_backends=max(missing, len(driver.backends)))
@@ -217,7 +222,7 @@ class Ingress:
         if assigned.certificates != self._sent:
             await self._set_certificates(driver, dict(assigned.certificates))
         # A route that moves to another service is added there before it is removed here.
-        ranks = {key: (self._loses_route(key, it), -driver.missing_backends(it, key)) for key, it in changed.items()}
+        ranks = {key: (bool(lost.get(key)), -driver.missing_backends(it, key)) for key, it in changed.items()}
         for service_id, routes in sorted(changed.items(), key=lambda item: ranks[item[0]]):
             if driver.missing_backends(routes, service_id) > len(driver.free):
                 self._changed.add(service_id)
@@ -232,8 +237,9 @@ class Ingress:
             await driver.retire(service_id)
         return True
 
-    def _loses_route(self, service_id: str, routes: Container[desired.RouteKey]) -> bool:
-        return any((service_id, each.host, each.path) not in routes for each in self._served.get(service_id, ()))
+    def _lost_routes(self, service_id: str) -> set[str]:
+        served, wanted = self._served.get(service_id, ()), self._routes(service_id).values()
+        return {*map(route_name, served)} - {*map(route_name, wanted)}
 
     async def _set_certificates(self, driver: Driver, certificates: dict[str, HostCertificate]) -> None:
         for host in certificates.keys() | driver.certificates.keys():

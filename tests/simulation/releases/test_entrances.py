@@ -107,7 +107,7 @@ def test_each_task_is_reached_at_its_own_port(published: int | str) -> None:
             await shop.release(web=site(2, port=82, published=published, canary={"replicas": 1}))
             assert shop.answers() == {("web", 1), ("web", 2)}
             await shop.release(web=site(3, "crashes", port=83, published=published, canary={"replicas": 1}))
-            await shop.api.services.scale({"shop_web": 4})
+            await shop.api.services.scale("shop_web", 4)
             await shop.watch()
             for task_id, process in shop.processes.items():
                 ports = (shop.store.get(Task, task_id) or Task()).endpoint.ports
