@@ -38,6 +38,8 @@ class Deployment:
     last_good_version: int = 0
     #: For a rollback, the version that it has restored.
     restored_version: int = 0
+    #: Whether the leader returns to `last_good_version` if this version fails.
+    is_atomic: bool = False
 
 
 class ServiceVersion(enum.Enum):
@@ -99,4 +101,13 @@ def latest_deployment(stack: Stack) -> Deployment:
     if stack.pending_delete:
         raise NotFound(f"cannot wait for the stack {name}", "it is being removed")
     services = tuple(service.annotations.name for service in version.spec.services)
-    return Deployment(name, stack.id, version.number, services, version.deployed_at_unix_ms)
+    return Deployment(
+        name,
+        stack.id,
+        version.number,
+        services,
+        version.deployed_at_unix_ms,
+        last_good_version=version.atomic.fallback_version,
+        restored_version=version.restored_version,
+        is_atomic=version.HasField("atomic"),
+    )

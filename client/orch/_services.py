@@ -178,13 +178,19 @@ class Services(Objects[Service]):
         return await self._plan(request, reference, APPLY_TIMEOUT_S)
 
     async def rollback(
-        self, service: str | Service, *, force: bool = False, registry_auth: bool | RegistryLogin = False
+        self,
+        service: str | Service,
+        *,
+        force: bool = False,
+        run_jobs: bool = False,
+        registry_auth: bool | RegistryLogin = False,
     ) -> WriteResult[Service]:
         """Returns a service to the last spec that ran before this one. Wait for it with ``rolling_back=True``.
 
         Args:
             service: a name or ID, or a service that must not have changed since it was read.
             force: also revert a rollback, if the abandoned spec had run.
+            run_jobs: run a restored job or one-shot task again. Otherwise, it counts as completed.
             registry_auth: as in `create`.
 
         Raises:
@@ -196,6 +202,7 @@ class Services(Objects[Service]):
             id=stored.id,
             version_index=0 if isinstance(service, str) else stored.meta.version_index,
             rollback=True,
+            run_jobs=run_jobs,
             force=force,
             logins=await _logins(stored.previous.spec, registry_auth),
         )

@@ -9,9 +9,11 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final, Literal
 
 from orch._connection.notices import Notice
+from orch._convergence.atomic import POLL_S, atomic_of, follow_atomic
 from orch._convergence.goals import Goal
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release, wait_until_gone
 from orch._convergence.wait import (
@@ -46,6 +48,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_NONE,
     CHANGE_KIND_REMOVE,
+    CHANGE_KIND_UPDATE,
     ApplyStackRequest,
     ApplyStackResponse,
     DiffStackRequest,
@@ -97,6 +100,7 @@ class Stacks(Objects[Stack]):
         on_build: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
         if_version: int | None = None,
+        atomic_timeout_s: float | None = None,
     ) -> Deployment:
         """Builds a stack's missing images, then creates or updates the stack in one transaction.
 
@@ -117,6 +121,8 @@ class Stacks(Objects[Stack]):
                 there are any: before privileged builds run, and before the services change. Without it, an
                 administrator's deploy grants them.
             if_version: raise `OutOfDate` unless the stack is at this version. With 0, it must not exist.
+            atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
+                leader returns to the last version that ran. No client has to wait for that.
 
         Raises:
             StackFileError: the file is not valid.
@@ -136,8 +142,11 @@ class Stacks(Objects[Stack]):
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
         request.if_version, request.if_absent = if_version or 0, if_version == 0
+        if atomic_timeout_s is not None:
+            request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
         response = await self._apply_confirmed(request, deadline_s, confirm)
-        return deployment_of(spec.name, response, started_at_unix_ms)
+        deployment = deployment_of(spec.name, response, started_at_unix_ms)
+        return replace(deployment, is_atomic=bool(request.atomic_timeout_ms and deployment.last_good_version))
 
     async def rollback(
         self,
@@ -146,6 +155,7 @@ class Stacks(Objects[Stack]):
         to: int = 0,
         force: bool = False,
         keep_secrets: bool = False,
+        run_jobs: bool = False,
         if_version: int = 0,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
     ) -> Deployment:
@@ -159,6 +169,7 @@ class Stacks(Objects[Stack]):
             to: a version from `history`. By default, the last one that ran before the current one.
             force: also restore a version that never ran.
             keep_secrets: keep the present secrets. Otherwise, a warning names each whose older content returns.
+            run_jobs: run its jobs and one-shot tasks again. Otherwise, they count as completed.
             if_version: the version that the stack must be at.
             confirm: as in `deploy`.
 
@@ -170,7 +181,7 @@ class Stacks(Objects[Stack]):
         started_at_unix_ms, name = now_unix_ms(), stack if isinstance(stack, str) else stack.name
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
-            rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets),
+            rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
             request_id=os.urandom(16).hex(),
             if_version=if_version,
         )
@@ -184,11 +195,12 @@ class Stacks(Objects[Stack]):
         return deployment_of(name, response, started_at_unix_ms)
 
     async def plan_rollback(
-        self, name: str, *, to: int = 0, force: bool = False, keep_secrets: bool = False
+        self, name: str, *, to: int = 0, force: bool = False, keep_secrets: bool = False, run_jobs: bool = False
     ) -> PlanStackResponse:
         """Returns what `rollback` would change and where new tasks would run. It has the same errors."""
         request = ApplyStackRequest(
-            spec=StackSpec(name=name), rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets)
+            spec=StackSpec(name=name),
+            rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
         )
         with rpc_errors(f"plan the rollback of the stack {name}"):
             return await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
@@ -252,6 +264,7 @@ class Stacks(Objects[Stack]):
         Values arrive after each change, and up to ten times a second without one. A service has converged when its
         tasks have passed their health check or stayed up for ``update_config.monitor``; a job, when it has completed.
         The programs that the deploy replaces, scales down or prunes must have exited too.
+        An atomic deploy fails when the leader gives it up, which is awaited for up to 45 s beyond the time limit.
 
         Args:
             stack: the result of `deploy`, or a name. A name stands for the stack's latest version, whoever deployed
@@ -268,32 +281,65 @@ class Stacks(Objects[Stack]):
         pruned = [change.id for change in removed if change.kind == OBJECT_KIND_SERVICE]
         goal = Goal(stack.services, stack.started_at_unix_ms, pruned)
         filters = as_filters(stack=[stack.id, stack.name])
-        updates = follow_progress(self._connection, f"the stack {stack.name}", filters, goal, timeout_s=timeout_s)
+        subject = f"the stack {stack.name}"
+
+        def follow(limit_s: float) -> AsyncGenerator[Progress]:
+            return follow_progress(self._connection, subject, filters, goal, timeout_s=limit_s)
+
+        if stack.is_atomic:
+            updates = follow_atomic(follow, partial(self.get, stack.id), stack.version, timeout_s)
+        else:
+            updates = follow(timeout_s)
         async with aclosing(updates):
             async for progress in updates:
                 yield progress
 
-    async def wait_converged(
-        self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S, atomic: bool = False
-    ) -> Progress:
+    async def wait_converged(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> Progress:
         """Returns the last value of `wait`, which has the same arguments and errors.
 
-        With `atomic`, a `Deployment` that does not converge is undone with `rollback`, if an earlier version ran. That
-        is awaited too, with a time limit of its own, before the error is raised.
+        The rollback of an atomic deploy is awaited too, with a time limit of its own, before the error is raised.
 
         Raises:
             NotConvergedError: the outcome is not `Outcome.CONVERGED`.
         """
         name = stack if isinstance(stack, str) else stack.name
-        if atomic and isinstance(stack, str):
-            raise InvalidArgument(f"cannot wait atomically for the stack {name}", "that needs the result of deploy")
         updates = self.wait(stack, timeout_s=timeout_s)
         try:
             return await require_converged(updates, f"the stack {name}", f"orch stack ps {name} --no-trunc")
         except NotConvergedError:
-            if atomic and isinstance(stack, Deployment) and stack.last_good_version:
-                await self.wait_converged(await self.rollback(stack), timeout_s=timeout_s)
+            if isinstance(stack, Deployment) and stack.is_atomic and (rollback := await self.atomic_rollback(stack)):
+                await self.wait_converged(rollback, timeout_s=timeout_s)
             raise
+
+    async def atomic_rollback(self, deployment: Deployment) -> Deployment | None:
+        """Returns the rollback with which the leader has undone an atomic deploy, or None if it has made none.
+
+        Call it after `wait`, and wait for the result as for a deploy.
+
+        Raises:
+            FailedPrecondition: the rollback was refused.
+        """
+        deadline_s = time.monotonic() + RELEASE_TIMEOUT_S + APPLY_TIMEOUT_S
+        while (stack := await self.get(deployment.id)).current.number == deployment.version:
+            if refusal := stack.current.atomic.refusal:
+                advice = "deploy a corrected file, or remove the obstacle and roll back"
+                raise FailedPrecondition(f"cannot roll back stack {deployment.name}", refusal, advice)
+            if not stack.current.atomic.HasField("failure") or time.monotonic() >= deadline_s:
+                return None
+            await asyncio.sleep(POLL_S)
+        if stack.current.restored_version != deployment.last_good_version:
+            return None
+        services = {each.spec.annotations.name: each for each in await Services(self._connection).list(stack=stack.id)}
+        changes: Sequence[ObjectChange] = ()
+        with suppress(NotFound):  # a very large version leaves the history at once
+            changes = (await self.diff(deployment.name, deployment.version, stack.current.number)).changes
+        for change in changes:
+            service = services.get(change.name) if change.kind == OBJECT_KIND_SERVICE else None
+            change.id = service.id if service else ""
+            if service and service.is_skipped:
+                change.change, change.remark = CHANGE_KIND_UPDATE, "not run again"
+        warnings = tuple(atomic_of(stack, deployment.version).warnings)
+        return replace(latest_deployment(stack), changes=changes, warnings=warnings)
 
     async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:
         """Waits until the services and networks that a deploy has pruned are gone.
@@ -304,7 +350,9 @@ class Stacks(Objects[Stack]):
             The names of the objects that are still in use. They are removed later.
         """
         pruned = [
-            change for change in deployment.changes if change.change == CHANGE_KIND_REMOVE and change.kind in _AWAITED
+            change
+            for change in deployment.changes
+            if change.change == CHANGE_KIND_REMOVE and change.kind in _AWAITED and change.id
         ]
         return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
 

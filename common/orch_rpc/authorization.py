@@ -86,7 +86,7 @@ def current_call() -> Call:
 
 
 def calling_as(caller: Caller, method: str = "") -> None:
-    """Sets the caller for the current asyncio task, so that tests can run handlers without a server."""
+    """Sets the caller for the current asyncio task, so that a handler can run without a server."""
     _current.set(Call(method, caller))
 
 

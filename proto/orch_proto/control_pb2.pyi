@@ -192,6 +192,7 @@ class ApplyStackRequest(_message.Message):
     IF_ABSENT_FIELD_NUMBER: _builtins.int
     INACTIVE_SERVICES_FIELD_NUMBER: _builtins.int
     LOGINS_FIELD_NUMBER: _builtins.int
+    ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     """The manager sets this to the caller's name."""
@@ -207,6 +208,8 @@ class ApplyStackRequest(_message.Message):
     """If a grant needs confirmation, change nothing and return only the grants."""
     if_absent: _builtins.bool
     """Apply only if the stack does not exist."""
+    atomic_timeout_ms: _builtins.int
+    """If not 0, the leader rolls the stack back if the release fails or takes longer than this."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
     @_builtins.property
@@ -241,10 +244,11 @@ class ApplyStackRequest(_message.Message):
         if_absent: _builtins.bool = ...,
         inactive_services: _abc.Iterable[_builtins.str] | None = ...,
         logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
+        atomic_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_version", b"if_version", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -257,22 +261,26 @@ class StackRollback(_message.Message):
     TO_VERSION_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     KEEP_SECRETS_FIELD_NUMBER: _builtins.int
+    RUN_JOBS_FIELD_NUMBER: _builtins.int
     to_version: _builtins.int
     """0 stands for the last version that ran before the current one."""
     force: _builtins.bool
     """Also restore a version that never ran."""
     keep_secrets: _builtins.bool
     """Keep the present content of the secrets."""
+    run_jobs: _builtins.bool
+    """Run the restored jobs and one-shot tasks again."""
     def __init__(
         self,
         *,
         to_version: _builtins.int = ...,
         force: _builtins.bool = ...,
         keep_secrets: _builtins.bool = ...,
+        run_jobs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep_secrets", b"keep_secrets", "to_version", b"to_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep_secrets", b"keep_secrets", "run_jobs", b"run_jobs", "to_version", b"to_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1428,6 +1436,7 @@ class UpdateRequest(_message.Message):
     RESUME_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
+    RUN_JOBS_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
     version_index: _builtins.int
@@ -1447,6 +1456,8 @@ class UpdateRequest(_message.Message):
     """Services only: let an update go on past its canaries. Leave `spec` unset."""
     run: _builtins.bool
     """Jobs only: start a run, which is not a new version of the job or its stack. Leave `spec` unset."""
+    run_jobs: _builtins.bool
+    """With `rollback`: run a restored job or one-shot task again."""
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     @_builtins.property
@@ -1468,10 +1479,11 @@ class UpdateRequest(_message.Message):
         resume: _builtins.bool = ...,
         promote: _builtins.bool = ...,
         run: _builtins.bool = ...,
+        run_jobs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "id", b"id", "kind", b"kind", "logins", b"logins", "pause", b"pause", "promote", b"promote", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "run", b"run", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "id", b"id", "kind", b"kind", "logins", b"logins", "pause", b"pause", "promote", b"promote", "restart", b"restart", "resume", b"resume", "rollback", b"rollback", "run", b"run", "run_jobs", b"run_jobs", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1276,6 +1276,8 @@ class Service(_message.Message):
     PREVIOUS_NEVER_RAN_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
+    HAS_COMPLETED_FIELD_NUMBER: _builtins.int
+    IS_SKIPPED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -1315,6 +1317,10 @@ class Service(_message.Message):
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
+    has_completed: _builtins.bool
+    """The latest revision has run to its end, which tells a one-shot task from a server."""
+    is_skipped: _builtins.bool
+    """A rollback has restored this job or one-shot task. It counts as completed, and gets no tasks."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1386,10 +1392,12 @@ class Service(_message.Message):
         previous_never_ran: _builtins.bool = ...,
         fault: _builtins.str = ...,
         team: _builtins.str = ...,
+        has_completed: _builtins.bool = ...,
+        is_skipped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1453,6 +1461,7 @@ class Revision(_message.Message):
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
+    HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     spec_version: _builtins.int
     """What its tasks record. Revisions that can take over each other's tasks share it."""
@@ -1461,6 +1470,8 @@ class Revision(_message.Message):
     requests: _builtins.int
     """Its recent requests when a candidate came, and the 5xx answers among them. A new leader has no counts of its own."""
     errors: _builtins.int
+    has_completed: _builtins.bool
+    """As in Service."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec:
         """The settings in it are those that a rollback restores. Until then, the service's own apply."""
@@ -1479,10 +1490,11 @@ class Revision(_message.Message):
         lost_slots: _abc.Iterable[_builtins.str] | None = ...,
         requests: _builtins.int = ...,
         errors: _builtins.int = ...,
+        has_completed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "requests", b"requests", "spec", b"spec", "spec_version", b"spec_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "requests", b"requests", "spec", b"spec", "spec_version", b"spec_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1993,6 +2005,8 @@ class StackVersion(_message.Message):
     RESTORED_VERSION_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     KEEPS_RETIRING_FIELD_NUMBER: _builtins.int
+    COMPLETED_SERVICES_FIELD_NUMBER: _builtins.int
+    ATOMIC_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     source: _builtins.str
     """The merged stack file. Never contains secrets."""
@@ -2015,6 +2029,12 @@ class StackVersion(_message.Message):
 
     @_builtins.property
     def config_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def completed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Its jobs, and the one-shot tasks that had completed when it was replaced."""
+
+    @_builtins.property
+    def atomic(self) -> Global___AtomicRelease: ...
     def __init__(
         self,
         *,
@@ -2030,14 +2050,84 @@ class StackVersion(_message.Message):
         restored_version: _builtins.int = ...,
         request_id: _builtins.str = ...,
         keeps_retiring: _builtins.bool = ...,
+        completed_services: _abc.Iterable[_builtins.str] | None = ...,
+        atomic: Global___AtomicRelease | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "keeps_retiring", b"keeps_retiring", "message", b"message", "number", b"number", "outcome", b"outcome", "request_id", b"request_id", "restored_version", b"restored_version", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StackVersion: _TypeAlias = StackVersion  # noqa: Y015
+
+@_typing.final
+class AtomicRelease(_message.Message):
+    """The leader rolls this version of a stack back if it fails."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FALLBACK_VERSION_FIELD_NUMBER: _builtins.int
+    DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    fallback_version: _builtins.int
+    deadline_unix_ms: _builtins.int
+    """0 once the release only waits for a promotion."""
+    refusal: _builtins.str
+    """Why the rollback was refused, or else its warnings."""
+    @_builtins.property
+    def failure(self) -> Global___ReleaseFailure:
+        """Set when the leader has given the release up."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        fallback_version: _builtins.int = ...,
+        deadline_unix_ms: _builtins.int = ...,
+        failure: Global___ReleaseFailure | None = ...,
+        refusal: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_unix_ms", b"deadline_unix_ms", "failure", b"failure", "fallback_version", b"fallback_version", "refusal", b"refusal", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AtomicRelease: _TypeAlias = AtomicRelease  # noqa: Y015
+
+@_typing.final
+class ReleaseFailure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """The name of the service, what happened to it, and the task that shows it, if any."""
+    reason: _builtins.str
+    task_id: _builtins.str
+    at_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        task_id: _builtins.str = ...,
+        at_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "reason", b"reason", "service", b"service", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseFailure: _TypeAlias = ReleaseFailure  # noqa: Y015
 
 @_typing.final
 class Stack(_message.Message):

@@ -1082,6 +1082,7 @@ class UpdateStatus(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     PAUSED_BY_FIELD_NUMBER: _builtins.int
     UNPLACED_BEFORE_FIELD_NUMBER: _builtins.int
+    RESTORES_RELEASE_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     started_at_unix_ms: _builtins.int
     completed_at_unix_ms: _builtins.int
@@ -1093,6 +1094,8 @@ class UpdateStatus(_message.Message):
     """The user who has paused it. Empty if a failure has."""
     unplaced_before: _builtins.int
     """How many replicas had no node under the earlier version either. The update does not wait for that many."""
+    restores_release: _builtins.bool
+    """The update is part of the rollback of a stack."""
     def __init__(
         self,
         *,
@@ -1104,10 +1107,11 @@ class UpdateStatus(_message.Message):
         canary: Global___CanaryStage.ValueType = ...,
         paused_by: _builtins.str = ...,
         unplaced_before: _builtins.int = ...,
+        restores_release: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "paused_by", b"paused_by", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state", "unplaced_before", b"unplaced_before"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "message", b"message", "paused_by", b"paused_by", "restores_release", b"restores_release", "started_at_unix_ms", b"started_at_unix_ms", "state", b"state", "unplaced_before", b"unplaced_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,9 +66,9 @@ async def main():
         await cluster.stacks.wait_converged(await cluster.stacks.deploy(good))
         bad = orch.load_stack("shop.yml")
         bad.spec.services[0].task.container.args[:] = ["false"]
-        deployment = await cluster.stacks.deploy(bad)
+        deployment = await cluster.stacks.deploy(bad, atomic_timeout_s=60)
         try:
-            await cluster.stacks.wait_converged(deployment, atomic=True)
+            await cluster.stacks.wait_converged(deployment)
         except orch.NotConvergedError:
             print([version.restored_version for version in await cluster.stacks.history("shop")])
         print(len((await cluster.stacks.diff("shop", 1)).changes))

@@ -75,7 +75,7 @@ async def deployed(*specs: StackSpec) -> AsyncIterator[Cluster]:
         for spec in specs:
             await cluster.deploy(spec)
         yield cluster
-        assert not cluster.invariants.broken
+        assert not cluster.invariants.broken, cluster.invariants.broken
     finally:
         await cluster.finish()
 

@@ -117,13 +117,21 @@ def _configure_change(parser: argparse.ArgumentParser) -> None:
     add_wait_options(parser)
 
 
+def _configure_rollback(parser: argparse.ArgumentParser) -> None:
+    _configure_change(parser)
+    parser.add_argument("--run-jobs", action="store_true", help="run a restored job or one-shot task again")
+
+
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Rolls services back or restarts their tasks, as a rolling update."""
     waiter, services = Waiter(arguments), list[Service]()
     async with connect(arguments, waiter.on_notice) as cluster:
 
         async def change(reference: str) -> None:
-            changed = await (cluster.services.rollback(reference) if rollback else cluster.services.restart(reference))
+            if rollback:
+                changed = await cluster.services.rollback(reference, run_jobs=arguments.run_jobs)
+            else:
+                changed = await cluster.services.restart(reference)
             warn(*changed.warnings)
             services.append(changed.value)
             verb = "is rolling back to its previous version" if rollback else "is restarting"
@@ -251,7 +259,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
-ROLLBACK: Final = CommandHandler(_configure_change, partial(_change, rollback=True))
+ROLLBACK: Final = CommandHandler(_configure_rollback, partial(_change, rollback=True))
 RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
 PAUSE: Final = CommandHandler(_configure_references, _run_pause)
 RESUME: Final = CommandHandler(_configure_change, _run_resume)

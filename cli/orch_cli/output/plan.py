@@ -22,6 +22,7 @@ from orch_proto.types_pb2 import ObjectKind
 from orch_support.text import counted
 
 _MARKS: Final = {
+    CHANGE_KIND_NONE: ("=", "keep"),
     CHANGE_KIND_CREATE: ("+", "create"),
     CHANGE_KIND_UPDATE: ("~", "change in place"),
     CHANGE_KIND_REPLACE: ("±", "replace the tasks"),
@@ -48,6 +49,8 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
                 note = " (resuming its paused update)"
             verb = "Reusing" if _is_reused(change) else _VERBS[change.change]
             lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{note}{_remark(change)}")
+        elif change.remark:
+            lines.append(f"Keeping {enum_word(ObjectKind, change.kind)} {change.name}{_remark(change)}")
     return lines
 
 
@@ -76,7 +79,7 @@ def _order(change: ObjectChange) -> tuple[int, str]:
 def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
     """Returns a line for each object that changes, followed by one for each of its settings that does."""
     lines = []
-    for change in (change for change in changes if change.change != CHANGE_KIND_NONE):
+    for change in (change for change in changes if change.change != CHANGE_KIND_NONE or change.remark):
         mark, word = _MARKS.get(change.change, ("?", "change"))
         kind = enum_word(ObjectKind, change.kind)
         word = "new content" if change.change == CHANGE_KIND_REPLACE and kind != "service" else word

@@ -40,6 +40,8 @@ def mode_name(service: Service) -> str:
 def replicas_text(service: Service, counted: TaskCounts) -> str:
     """Formats the REPLICAS column: ``2/3``, ``3/3 (1 up to date)``, or ``1/1 (3/5 completed)`` for a job."""
     running = counted.running
+    if service.is_skipped and not service.fault:
+        return f"{running}/0 (completed earlier)"
     notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
     notes += ["idle"] if service.idle_since_unix_ms else []
     notes = [f"{counted.up_to_date} canary"] if has_canary(service) and not is_waiting(service) else notes

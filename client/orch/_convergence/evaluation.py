@@ -115,6 +115,8 @@ class ServiceProgress:
     canaries: int | None = None
     #: Whether it is a job with a schedule. Its runs are not counted or awaited.
     is_scheduled: bool = False
+    #: Whether a rollback has restored it as completed, without running it again.
+    is_skipped: bool = False
 
     @property
     def up_to_date(self) -> int:
@@ -133,6 +135,8 @@ class ServiceProgress:
             return "still running"
         if self.is_scheduled and self.verdict is ServiceConvergence.CONVERGED:
             return self.reason
+        if self.is_skipped and self.verdict is ServiceConvergence.CONVERGED:
+            return "completed earlier"
         if self.is_idle and self.verdict is ServiceConvergence.CONVERGED:
             return "idle"
         return "completed" if self.completed and self.verdict is ServiceConvergence.CONVERGED else self.verdict.value
@@ -165,6 +169,8 @@ def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str,
             service.spec.annotations.name, 0, 0, 0, verdict, describe_schedule(service), is_scheduled=True
         )
     progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
+    if service.is_skipped and service.update_status.state not in _BY_UPDATE:
+        progress = ServiceProgress(progress.name, 0, 0, 0, ServiceConvergence.CONVERGED, is_skipped=True)
     progress = _with_counts(progress, service, tasks, down)
     if service.fault:
         return replace(progress, verdict=ServiceConvergence.FAILED, reason=service.fault, failing_task="")

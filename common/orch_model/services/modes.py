@@ -26,6 +26,8 @@ def is_global(service: Service) -> bool:
 
 def desired_tasks(service: Service) -> int | None:
     """Returns the desired number of tasks or job completions; None until a global service's nodes are counted."""
+    if service.is_skipped:
+        return 0
     if service.spec.mode.HasField("replicated_job"):
         return service.spec.mode.replicated_job.total_completions
     if not is_global(service):

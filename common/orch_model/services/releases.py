@@ -32,6 +32,8 @@ _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
 def effective_config(service: Service) -> UpdateConfig:
     """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
     state = service.update_status.state
+    if service.update_status.restores_release and state in UNFINISHED and service.spec.HasField("rollback"):
+        return service.spec.rollback
     return service.spec.rollback if state in ROLLBACK_STATES and state in UNFINISHED else service.spec.update
 
 

@@ -117,6 +117,8 @@ def judge(evidence: Evidence) -> Verdict:
         has_fallback(service) and is_waiting(service)
     ):  # its runs have outcomes of their own
         return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
+    if service.is_skipped:
+        return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
     if service.update_status.state in PAUSED:
         return Verdict(
             objects.RELEASE_OUTCOME_PAUSED, service.trial.cause if fails_requests(service) else objects.CAUSE_NONE

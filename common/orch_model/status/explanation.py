@@ -186,8 +186,10 @@ def _state(snapshot: Snapshot, task: Task) -> str:
 
 def _service_state(snapshot: Snapshot, service: Service) -> str:
     running = count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down).running
-    if service.pending_delete:
-        return "is being removed"
+    if service.pending_delete or service.is_retiring:
+        return "is being removed" if service.pending_delete else "is retiring until its stack's release has succeeded"
+    if service.is_skipped:
+        return "counts as completed: a rollback has restored it without running it again"
     if service.idle_since_unix_ms:
         return "is idle: the next request to one of its routes starts it"
     if is_scheduled(service):

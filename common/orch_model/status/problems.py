@@ -183,6 +183,20 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
     causes = {each.stack: each for each in reversed(services)}
     for stack in snapshot.stacks.values():
         name, version = stack.annotations.name, stack.current
+        if version.atomic.refusal and not version_has_run(version) and not stack.pending_delete:
+            yield ClusterProblem(
+                f"stack/{name}/deploy",
+                _WARNING,
+                "stack",
+                name,
+                f"failed to deploy version {version.number}, and its rollback was refused",
+                version.atomic.refusal,
+                "Correct the stack file and deploy it again, or remove the obstacle and roll back.",
+                f"orch stack history {quote(name)}",
+                since_unix_ms=version.atomic.failure.at_unix_ms,
+                stack=name,
+            )
+            continue
         if version.outcome != RELEASE_OUTCOME_FAILED or stack.pending_delete:
             continue
         if version.restored_version:  # undoing a rollback would bring back what the user has just given up

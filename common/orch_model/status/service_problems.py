@@ -90,7 +90,7 @@ class _Check:
         """Returns one problem for each cause."""
         if self.service.fault:
             return [self._problem(findings.fault(self.service))]
-        if self.service.pending_delete:
+        if self.service.pending_delete or self.service.is_skipped:
             return []
         by_topic: dict[str, Finding] = {}
         for finding in (

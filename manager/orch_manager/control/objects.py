@@ -326,7 +326,14 @@ class ObjectApi:
                 spec = restart_or_rollback_spec(item, request, what)
             now_ms, rollback = self._clock.unix_ms(), request.rollback
             return write_spec(
-                transaction, item, spec, what, membership=self._membership, now_ms=now_ms, rollback=rollback
+                transaction,
+                item,
+                spec,
+                what,
+                membership=self._membership,
+                now_ms=now_ms,
+                rollback=rollback,
+                run_jobs=request.run_jobs,
             )
         if isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
             raise InvalidArgument(

@@ -12,6 +12,7 @@ from orch_manager.control.references import check_not_removed
 from orch_manager.control.stacks.membership import StackMembership
 from orch_manager.control_loops.orchestrator import jobs, schedules
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
+from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
 from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
@@ -47,6 +48,7 @@ def write_spec(
     membership: StackMembership,
     now_ms: int,
     rollback: bool,
+    run_jobs: bool = False,
 ) -> tuple[Service, list[str]]:
     """Admits and writes a service's new spec. Returns the service and any warnings."""
     if not rollback:
@@ -59,7 +61,13 @@ def write_spec(
     check_not_removed(transaction, spec, service.spec, what)
     context = RequestContext(now_ms, service.team, is_rollback=rollback)
     warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
+    is_done = rollback and runs_once(spec, service)
+    if is_done and run_jobs:  # a completed task of that revision may still have its slot
+        spec.task.force_update = max(spec.task.force_update, service.spec.task.force_update) + 1
     edited = with_new_spec(service, spec, now_ms, is_rollback=rollback)
+    if is_done and not run_jobs:
+        skip_run(edited, now_ms)
+        warnings.append(f"{name_of(service)} is {NOT_RUN}")
     membership.assign(transaction, edited, what)
     check_quotas(transaction, [edited], what)
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from orch_manager.releases.stack_versions import last_that_ran, rollback_target
 from orch_manager.state import task_states
-from orch_manager.state.stack_versions import last_that_ran, rollback_target
 from orch_manager.store.tables import StoreReader
 from orch_model.access.image_scope import tagged_name
 from orch_model.images.image_mounts import all_images

@@ -4,5 +4,6 @@
 - `dependencies` holds a candidate back, and `slots` says which revision each slot gets meanwhile and afterwards.
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `judge`, `requests` and `stack_outcomes` store the verdict.
+- `stack_versions` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
 - `retirement` removes pruned services last.
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orch_manager.releases.completed_work import runs_once
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.entrances import keep_entrances
 from orch_manager.releases.pauses import with_update_resumed
@@ -37,7 +38,15 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     if spec.mode != service.spec.mode:
         edited.scaled = effects.is_same_program(service.spec, spec)
     if is_job(service):
-        return _with_changed_job(edited, service, now_ms)
+        edited.is_skipped = False
+        edited = _with_changed_job(edited, service, now_ms)
+        if is_rollback:
+            edited.ClearField("wait")
+        return edited
+    if effects.needs_new_tasks(service.spec, spec):
+        edited.is_skipped, edited.has_completed = False, runs_once(spec, service)
+    elif spec.mode != service.spec.mode:
+        edited.is_skipped = False
 
     _set_spec_version(edited, service)
     edited = _with_rollout(edited, service, now_ms, is_rollback=is_rollback)
@@ -56,6 +65,7 @@ def with_new_run(job: Service, now_ms: int, *, accepts_stable: bool = False) -> 
     edited = copy_of(job)
     start_trial(edited, now_ms)
     edited.spec_version += 1
+    edited.is_skipped = False
     edited.ClearField("global_nodes")
     start_waiting(edited, now_ms, accepts_stable=accepts_stable)
     return edited
@@ -82,7 +92,12 @@ def _set_spec_version(edited: Service, service: Service) -> None:
     edited.highest_spec_version = max(service.spec_version, previous.spec_version, service.highest_spec_version)
     if not effects.needs_new_tasks(service.spec, edited.spec):
         return
-    if service.HasField("previous") and not effects.needs_new_tasks(previous.spec, edited.spec):
+    # After a skipped run, the abandoned task is still the last of its slot, and would pass for the new attempt.
+    if (
+        service.HasField("previous")
+        and not service.is_skipped
+        and not effects.needs_new_tasks(previous.spec, edited.spec)
+    ):
         edited.spec_version = previous.spec_version  # slots that still run that revision keep their tasks
     else:
         edited.highest_spec_version += 1
@@ -147,7 +162,7 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     edited.idle_since_unix_ms = 0
     if replicas != service.spec.mode.replicated.replicas:
         edited.spec.mode.replicated.replicas = replicas
-        edited.scaled = True
+        edited.scaled, edited.is_skipped = True, False
         start_trial_of_count(edited, now_ms)
         if edited.HasField("previous"):
             edited.previous.spec.mode.CopyFrom(edited.spec.mode)

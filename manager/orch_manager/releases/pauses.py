@@ -58,6 +58,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
     edited.update_status.CopyFrom(
         UpdateStatus(state=_RESUMED[state], started_at_unix_ms=now_ms, message="update resumed")
     )
+    edited.update_status.restores_release = service.update_status.restores_release
     edited.update_status.unplaced_before = service.update_status.unplaced_before
     edited.update_status.canary = (
         CanaryStage.CANARY_STAGE_STARTING if has_canary(service) else service.update_status.canary

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from orch_manager.admission.ports import is_route_port
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
@@ -18,6 +19,8 @@ from orch_model.services.revisions import has_fallback
 from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST
+
+_ROUTE_PORTS = "ports 80 and 443"
 
 
 def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
@@ -37,11 +40,15 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         # What two services have shared before, they can go on sharing.
         before = _exclusive_uses((reader.get(Service, service.id) or Service()).spec)
         successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
+        if service.spec.endpoint.routes:
+            successors[_ROUTE_PORTS] = "the cluster's proxy"
     reasons: dict[str, str] = {}
     for service in pruned:
         held = _exclusive_uses(service.spec)
         if has_fallback(service):
             held |= _exclusive_uses(service.previous.spec)
+        if any(map(is_route_port, service.spec.endpoint.ports)):
+            held.add(_ROUTE_PORTS)
         if use := min(held & successors.keys(), default=""):
             reasons[service.id] = f"{successors[use]} takes over {use}"
             for member in pod_services(reader, service):
@@ -60,6 +67,9 @@ def _exclusive_uses(spec: ServiceSpec) -> set[str]:
             uses.add(f"host port {port.published_port}/{protocol_name(port.protocol)}")
     for network in spec.task.networks:
         uses.update(f"address {address}" for address in (network.ipv4_address, network.ipv6_address) if address)
+    uses.update(f"device {device.host_path}" for device in spec.task.container.devices)
+    if spec.task.container.namespaces.network == "host":
+        uses.add("its ports on the host's network")
     if partner := partner_of(spec.task):
         uses.add(f"its place in the pod of {partner}")  # both would listen on the same ports
     if spec.HasField("schedule"):

@@ -113,6 +113,7 @@ def _next_number(service: Service) -> int:
 
 def _keep_as_previous(service: Service, outcome: ReleaseOutcome.ValueType) -> None:
     latest = Revision(number=service.revision, spec_version=service.spec_version, spec=service.spec, outcome=outcome)
+    latest.has_completed = service.has_completed
     service.previous.CopyFrom(latest)
 
 

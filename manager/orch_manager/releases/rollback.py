@@ -6,6 +6,7 @@ keeps the replica count. Slots that still run the restored revision keep their t
 
 from __future__ import annotations
 
+from orch_manager.releases.completed_work import skip_run
 from orch_manager.releases.entrances import keep_entrances
 from orch_manager.releases.revisions import return_to_stable
 from orch_manager.state.containers import taken_ports
@@ -16,11 +17,13 @@ from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.compatibility import is_converted
 from orch_model.network.published_ports import protocol_name
 from orch_model.services import effects
+from orch_model.services.modes import is_scheduled
 from orch_model.services.releases import (
     ROLLBACK_STATES,
+    UNFINISHED,
     fails_requests,
 )
-from orch_model.services.revisions import can_roll_back
+from orch_model.services.revisions import can_roll_back, has_fallback
 from orch_model.services.verdict import start_trial
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -57,6 +60,21 @@ def note_requested_rollback(edited: Service, now_ms: int) -> None:
     status.message, status.paused_by = "rollback requested", ""
 
 
+def note_restored_release(edited: Service, *, has_run: bool) -> None:
+    """Makes an editable service part of its stack's rollback. `has_run` says whether that version has succeeded.
+
+    The abandoned revision is no longer the stable one, so neither a failure nor healing can bring it back.
+    """
+    if not is_scheduled(edited) or has_fallback(edited):  # otherwise the wait is that of a run
+        edited.ClearField("wait")
+    if has_fallback(edited) and has_run:
+        edited.stable_revision = edited.revision
+    elif has_fallback(edited):
+        edited.ClearField("stable_revision")
+    if edited.update_status.state in UNFINISHED:
+        edited.update_status.restores_release = True
+
+
 def with_automatic_rollback(reader: StoreReader, service: Service, message: str, now_ms: int) -> Service:
     """Returns a copy of a service that returns to its stable revision. `message` says why.
 
@@ -74,6 +92,9 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
         message += f"; not published again, because it now belongs to others: {', '.join(lost)}"
     note_last_route(edited, service, now_ms)
     start_trial(edited, now_ms)
+    edited.has_completed = False
+    if service.previous.has_completed:
+        skip_run(edited, now_ms)
     if fails_requests(service):
         edited.trial.figures.CopyFrom(service.trial.figures)
     status = edited.update_status

@@ -15,7 +15,7 @@ from orch_manager.state import task_states
 from orch_model.services.canary import canary_count, exclusive_volume, has_canary
 from orch_model.services.modes import Slot, is_job, monitor_ms
 from orch_model.services.pods import keeps_partner, partner_of
-from orch_model.services.releases import has_candidate
+from orch_model.services.releases import effective_config, has_candidate
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import (
     AnyRevision,
@@ -88,7 +88,7 @@ def monitored_until_ms(task: Task, service: Service) -> int:
     is_rollback = service.update_status.state != UPDATE_STATE_UPDATING
     if is_rollback or task.status.health.state == HEALTH_STATE_HEALTHY:
         return 0
-    return task.running_since_unix_ms + monitor_ms(service.spec.update)
+    return task.running_since_unix_ms + monitor_ms(effective_config(service))
 
 
 def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_manager.releases.atomic import is_open, only_awaits_promotion
 from orch_manager.releases.retirement import remove_retiring
 from orch_manager.state.faults import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
@@ -37,7 +38,9 @@ class StackOutcomeRecorder:
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Queues a stack that was deployed, or that has a service with a new outcome."""
-        if isinstance(new, Stack) and new.current.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS:
+        if isinstance(new, Stack) and (
+            new.current.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS or new.current.atomic.refusal
+        ):
             self._dirty[object_id] = None
         elif kind is Service and isinstance(old, Service) and old.outcome != getattr(new, "outcome", None):
             self._dirty[old.stack_id] = None
@@ -60,6 +63,12 @@ class StackOutcomeRecorder:
         services = transaction.find(Service, stack_id=stack.id)
         found = {service.outcome for service in services if is_in_release(service)}
         outcome = min(found, key=_WORST_FIRST.index, default=objects.RELEASE_OUTCOME_SUCCEEDED)
+        if stack.current.atomic.HasField("failure") and is_open(stack):
+            return  # its rollback is on the way
+        if stack.current.atomic.deadline_unix_ms and only_awaits_promotion(services):
+            stack = copy_of(stack)
+            stack.current.atomic.deadline_unix_ms = 0
+            transaction.stage(stack)
         ends_retirement = outcome == objects.RELEASE_OUTCOME_SUCCEEDED and not stack.current.keeps_retiring
         if ends_retirement and not remove_retiring(transaction, services):
             self._dirty[stack.id] = None

@@ -33,6 +33,7 @@ from orch_manager.control.listing import Lister
 from orch_manager.control.nodes import NodeRules
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.service import ControlService
+from orch_manager.control.stacks.atomic import AtomicRollbacks
 from orch_manager.control.stacks.membership import requesting_user
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
@@ -201,6 +202,7 @@ class Manager:
         self.notifier = Notifier(self.store, cluster.leader_view, events, self.metrics, self._clock)
         self.issuer = Issuer(self.store, self.metrics, self._clock, options.acme_directory)
         self._converter = Converter(self.store, options.node_id)
+        stacks = StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -214,6 +216,7 @@ class Manager:
                 "volume-inventory": inventory.run,
                 "notifications": self.notifier.run,
                 "certificates": self.issuer.run,
+                "atomic-releases": AtomicRollbacks(self.store, stacks, self._clock).run,
             },
         )
         audit_files = AuditFiles(options.audit_dir)
@@ -225,7 +228,7 @@ class Manager:
         self.control = ControlService(
             self.store,
             lister=Lister(self.store, self._census),
-            stacks=StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids),
+            stacks=stacks,
             volumes=VolumeCalls(self.store, calls, inventory, self._ids),
             transfers=transfers,
             objects=ObjectApi(

@@ -50,11 +50,6 @@ NO_DATA = "data_stays: a task started without the data"
 
 FAULTS = [
     Fault(
-        "rollback-waits-for-old-migration",
-        [NOT_RESTORED, "rollback_restores: the earlier migration ran again"],
-        lambda s: any(each.role == "migration" and each.release == s.last.file.release for each in s.started),
-    ),
-    Fault(
         "sidecar-bypasses-canary", ["goes_as_far_as_asked: the sidecar has passed the canary"], lambda s: s.shape.pod
     ),
     Fault("service-rollback-splits-pod", ["rollback_restores: the sidecar has not returned"], lambda s: s.shape.pod),

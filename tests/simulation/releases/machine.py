@@ -55,6 +55,7 @@ def deploys(draw: st.DrawFn, shape: Shape) -> ops.Deploy:
         choices += [ops.Deploy(migration="fails"), ops.Deploy(migration="fails late")] * 2
     deploy, hurry = draw(st.sampled_from(choices)), draw(one_in(5))
     atomic = not hurry and draw(one_in(6))
+    deploy = replace(deploy, unattended=atomic and draw(one_in(2)))
     return replace(deploy, rename=draw(one_in(8)), new_port=draw(one_in(5)), atomic=atomic, hurry=hurry)
 
 

@@ -80,6 +80,8 @@ class Deploy(Operation):
     rename: bool = False
     new_port: bool = False
     atomic: bool = False
+    #: With `atomic`: the client goes away at once, and the leader changes.
+    unattended: bool = False
 
     async def run(self, world: World) -> Result:
         release = 1 + max((each.release for each in world.versions.values()), default=0)
@@ -91,13 +93,25 @@ class Deploy(Operation):
         return await (self._atomically(world, file) if self.atomic else self.deploy(world, file))
 
     async def _atomically(self, world: World, file: File) -> Result:
-        deployment = await world.api.stacks.deploy(load(world.shape, file), prune=True)
+        deployment = await world.api.stacks.deploy(load(world.shape, file), prune=True, atomic_timeout_s=TIMEOUT_S)
         world.file = world.versions[deployment.version] = file
+        if self.unattended:
+            await ChangeLeader().run(world)
+            await asyncio.sleep(TIMEOUT_S + 20)
+            outcome = (await world.history())[deployment.version]
+            has_failed = outcome not in ("succeeded", "canary")
+            return await self._note_rollback(
+                world, deployment, Result(restored=deployment.last_good_version if has_failed else 0)
+            )
         try:
-            result = _result(await world.api.stacks.wait_converged(deployment, timeout_s=TIMEOUT_S, atomic=True))
+            result = _result(await world.api.stacks.wait_converged(deployment, timeout_s=TIMEOUT_S))
         except orch.NotConvergedError as error:
             result = replace(_result(error.progress), restored=deployment.last_good_version)
+        return await self._note_rollback(world, deployment, result)
+
+    async def _note_rollback(self, world: World, deployment: orch.Deployment, result: Result) -> Result:
         if result.restored:
+            assert max(await world.history()) > deployment.version, "the leader has not rolled back"
             world.file = world.versions[max(await world.history())] = world.versions[result.restored]
         return replace(result, version=deployment.version)
 

@@ -18,7 +18,6 @@ from orch_cli.errors import (
     EXIT_PLAN_ERROR,
     EXIT_ROLLED_BACK,
     CliError,
-    UsageError,
     format_error,
     note,
     warn,
@@ -65,7 +64,7 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--build", action="store_true", help="build images even if they already exist")
     parser.add_argument("--grant", action="store_true", help="grant privileges that amount to root without asking")
-    parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it does not converge")
+    parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it fails or times out")
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
 
@@ -75,6 +74,7 @@ def _configure_rollback(parser: argparse.ArgumentParser) -> None:
         "--to", type=version_number, default=0, metavar="VERSION", help="default: the last version that ran"
     )
     parser.add_argument("--keep-secrets", action="store_true", help="keep the present content of the secrets")
+    parser.add_argument("--run-jobs", action="store_true", help="run the restored jobs and one-shot tasks again")
     parser.add_argument("--force", action="store_true", help="also restore a version that never ran")
     parser.add_argument("--grant", action="store_true", help="restore privileges that amount to root without asking")
     add_wait_options(parser)
@@ -111,8 +111,6 @@ def _options(arguments: argparse.Namespace) -> dict[str, Any]:
 
 async def run_deploy(arguments: argparse.Namespace) -> int:
     """Loads the stack file, builds its images, applies the stack and waits for it to converge."""
-    if arguments.atomic and arguments.detach:
-        raise UsageError("--atomic cannot be combined with --detach", "it has to wait for the outcome", "omit one")
     waiter = Waiter(arguments)
     stack = _load(arguments)
     name = stack.spec.name
@@ -122,9 +120,14 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         on_build = None if arguments.quiet else StackBuildDisplay().show
         confirm = None if arguments.grant else partial(_confirm, name, waiter)
         deployment = await cluster.stacks.deploy(
-            stack, timeout_s=waiter.left_s, on_build=on_build, confirm=confirm, **_options(arguments)
+            stack,
+            timeout_s=waiter.left_s,
+            on_build=on_build,
+            confirm=confirm,
+            atomic_timeout_s=waiter.timeout_s if arguments.atomic else None,
+            **_options(arguments),
         )
-        if stack.builds:
+        if stack.builds or deployment.is_atomic:
             waiter.restart_timeout()
         status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
         if status == EXIT_OK:  # a rollback would bring no certificate, so --atomic does not apply
@@ -133,15 +136,15 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             if arguments.atomic:
                 note(f"Stack {name} is not rolled back: it has no earlier version that ran")
             return status
+        if deployment.is_atomic and (rollback := await cluster.stacks.atomic_rollback(deployment)):
+            # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
+            failed = await _roll_back(cluster, rollback, Waiter(arguments), arguments)
+            return EXIT_ERROR if failed else EXIT_ROLLED_BACK
         for line in mixed_stack_lines(deployment, await cluster.stacks.service_versions(deployment)):
             note(line)
-        if not arguments.atomic:
-            if (await cluster.stacks.diff(name, deployment.last_good_version)).changes:
-                note(rollback_advice(deployment))
-            return status
-        # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
-        failed = await _roll_back(cluster, await cluster.stacks.rollback(deployment), Waiter(arguments), arguments)
-        return EXIT_ERROR if failed else EXIT_ROLLED_BACK
+        if (await cluster.stacks.diff(name, deployment.last_good_version)).changes:
+            note(rollback_advice(deployment))
+        return EXIT_ERROR if deployment.is_atomic else status
 
 
 async def run_rollback(arguments: argparse.Namespace) -> int:
@@ -154,6 +157,7 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
             to=arguments.to,
             force=arguments.force,
             keep_secrets=arguments.keep_secrets,
+            run_jobs=arguments.run_jobs,
             confirm=confirm,
         )
         status = await _roll_back(cluster, deployment, waiter, arguments)
@@ -181,8 +185,6 @@ async def _follow(
     progress = await waiter.follow(cluster.stacks.wait(deployment, timeout_s=waiter.left_s), name, arguments.progress)
     if progress is None:
         note(f"\nno longer waiting; the deploy continues: follow it with `orch stack ps {name}`")
-        if getattr(arguments, "atomic", False) and not deployment.restored_version:
-            warn("--atomic no longer applies: if the deploy fails, roll it back yourself")
         return EXIT_OK
     if not arguments.quiet:
         _print_summary(progress, deployment, waiter.elapsed_s)

@@ -29,13 +29,15 @@ from orch_manager.control.stacks.volume_warnings import two_writers
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.releases.changes import with_new_run, with_new_spec
+from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.entrances import move_entrances
 from orch_manager.releases.judge import retry_if_unwell
 from orch_manager.releases.pauses import with_update_resumed
+from orch_manager.releases.rollback import note_restored_release
+from orch_manager.releases.stack_versions import is_same_release, last_that_ran
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
-from orch_manager.state.stack_versions import is_same_release, last_that_ran
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
@@ -43,12 +45,14 @@ from orch_model.limits import stack_size_problems
 from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
-from orch_model.services.releases import is_paused_by_failure
-from orch_model.services.revisions import is_waiting
+from orch_model.services.releases import is_paused_by_failure, version_has_run
+from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_IN_PROGRESS,
     RELEASE_OUTCOME_ROLLED_BACK,
+    RELEASE_OUTCOME_SUCCEEDED,
     Config,
     Network,
     Node,
@@ -64,6 +68,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 
 #: The size limit of the source text stored with a stack version.
 _SOURCE_CHARACTERS: Final = 64 * 1024
+_STORED_WARNINGS: Final = 20
 _AFTER_ROLLBACK: Final = {
     UpdateState.UPDATE_STATE_ROLLBACK_STARTED: UpdateState.UPDATE_STATE_UPDATING,
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: UpdateState.UPDATE_STATE_COMPLETED,
@@ -133,7 +138,14 @@ class DeploymentPlanner:
             changes = [(write.spec, write.current) for write in writes]
             self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
         for write in writes:
-            self._service(write.spec, write.current)
+            if self._is_done(write.spec, write.current) and not self._request.rollback.run_jobs:
+                self._restore_as_completed(write.spec, write.current)
+            else:
+                self._service(write.spec, write.current)
+        if self._restored is not None:
+            for item in (*self._result.creates, *self._result.updates, *self._resumed):
+                if isinstance(item, Service):
+                    note_restored_release(item, has_run=version_has_run(self._restored))
         for item in self._result.updates if self._replaced else ():
             if isinstance(item, Service) and item.spec.mode != (self._reader.get(Service, item.id) or item).spec.mode:
                 item.scaled = False  # the count is part of this release
@@ -172,10 +184,15 @@ class DeploymentPlanner:
             raise OutOfDate(self._what, reason, "review the current version and try again")
         return stack
 
+    def _is_new_attempt(self, current: StackVersion) -> bool:
+        """Returns whether a request needs a version of its own, even if it changes nothing."""
+        if current.outcome == RELEASE_OUTCOME_ROLLED_BACK or current.atomic.HasField("failure"):
+            return True  # that version has been given up
+        return bool(self._request.atomic_timeout_ms) and not version_has_run(current) and not self._is_retry
+
     def _write_stack(self) -> None:
         number = self._stack.current.number if self._stack else 0
-        # After an automatic rollback, the current version does not describe what runs.
-        if self._stack and not self._result.changed and self._stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
+        if self._stack and not self._result.changed and not self._is_new_attempt(self._stack.current):
             self._result.last_good_version = (last_that_ran(self._stack) or StackVersion()).number
             self._result.version = number
             return
@@ -199,6 +216,12 @@ class DeploymentPlanner:
             return
         self._result.last_good_version = (last_that_ran(self._stack, version) or StackVersion()).number
         stack = copy_of(self._stack)
+        if self._request.atomic_timeout_ms and self._result.last_good_version:
+            version.request_id = self._request.request_id
+            version.atomic.fallback_version = self._result.last_good_version
+            version.atomic.deadline_unix_ms = self._now_ms + self._request.atomic_timeout_ms
+        if self._restored is not None and stack.current.atomic.HasField("failure"):
+            stack.current.atomic.warnings.extend(self._result.warnings[:_STORED_WARNINGS])
         push_version(self._reader, stack, version)
         self._result.updates.append(stack)
 
@@ -235,19 +258,10 @@ class DeploymentPlanner:
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
         if current is not None:
             restarts = restarts_with(spec.depends_on, self._replaced)
+            restarts |= self._is_done(spec, current) and not is_job(current) and not self._is_retry
             spec.task.force_update = current.spec.task.force_update + restarts
         if current is None:
-            new = Service(
-                id=self._ids.new(),
-                spec=spec,
-                spec_version=1,
-                revision=1,
-                stack_id=self._result.stack_id,
-                team=self._team,
-            )
-            start_waiting(new, self._now_ms)
-            self._result.creates.append(new)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
+            self._create_service(spec)
         elif current.is_retiring:
             self._take_back(current, spec)
         elif current.spec == spec and self._needs_new_run(current):
@@ -273,11 +287,67 @@ class DeploymentPlanner:
                 # Restart the wait, because this deploy may have changed the dependencies.
                 start_waiting(restarted, self._now_ms)
             self._review(restarted)
-            if restarted != current:
+            if restarted != current or (self._restored and has_fallback(current)):
                 self._resumed.append(restarted)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         else:
             self._change_service(current, spec)
+
+    def _create_service(self, spec: ServiceSpec) -> Service:
+        new = Service(
+            id=self._ids.new(),
+            spec=spec,
+            spec_version=1,
+            revision=1,
+            stack_id=self._result.stack_id,
+            team=self._team,
+        )
+        start_waiting(new, self._now_ms)
+        self._result.creates.append(new)
+        self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
+        return new
+
+    @property
+    def _is_retry(self) -> bool:
+        """Whether an earlier attempt of this rollback or atomic deploy has made the current version."""
+        request_id = self._request.request_id
+        return bool(request_id and self._stack and self._stack.current.request_id == request_id)
+
+    @cached_property
+    def _one_shots(self) -> set[str]:
+        return completed_in_history(self._stack, self._restored) if self._stack and self._restored else set()
+
+    def _is_done(self, spec: ServiceSpec, current: Service | None) -> bool:
+        """Returns whether this is a rollback, and the spec a job or one-shot task."""
+        return self._restored is not None and (runs_once(spec, current) or spec.annotations.name in self._one_shots)
+
+    def _restore_as_completed(self, spec: ServiceSpec, current: Service | None) -> None:
+        spec.task.force_update = (current or Service()).spec.task.force_update
+        if current is None:
+            skip_run(self._create_service(spec), self._now_ms)
+        elif current.spec != spec or current.is_retiring:
+            edited = with_new_spec(current, spec, self._now_ms, is_rollback=True)
+            edited.is_retiring = False
+            edited.ClearField("update_status")
+            skip_run(edited, self._now_ms)
+            self._result.updates.append(edited)
+            fields = field_changes(current.spec, spec, self._network_names)
+            for change in fields:
+                change.restarts_tasks = False
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+        else:
+            edited = copy_of(current)
+            edited.ClearField("update_status")
+            # The abandoned release may have started a run. A first attempt may finish, but no other begins.
+            is_working = current.outcome == RELEASE_OUTCOME_IN_PROGRESS and not (
+                is_waiting(current) or current.trial.cause
+            )
+            if current.outcome != RELEASE_OUTCOME_SUCCEEDED and not is_working:
+                skip_run(edited, self._now_ms)
+            if edited != current:
+                self._resumed.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+        self._result.changes[-1].remark = NOT_RUN
 
     def _take_back(self, retiring: Service, spec: ServiceSpec) -> None:
         service = copy_of(retiring)

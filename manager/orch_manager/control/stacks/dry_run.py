@@ -213,7 +213,7 @@ class DryRun:
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[service_id] for service_id in service_ids):
             context = service_context(reader, service, nodes_by_id, now_ms)
-            if service.pending_delete:
+            if service.pending_delete or service.is_skipped:
                 for task in context.tasks:
                     nodes.drop_task(task.id)
             else:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from orch_manager.state.stack_versions import last_that_ran, rollback_target
+from orch_manager.releases.completed_work import runs_once
+from orch_manager.releases.stack_versions import last_that_ran, rollback_target
+from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
@@ -17,6 +19,7 @@ from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_SUPERSEDED,
     Config,
     Secret,
+    Service,
     Stack,
     StackVersion,
 )
@@ -34,6 +37,10 @@ def push_version(reader: StoreReader, stack: Stack, version: StackVersion) -> No
         if version.restored_version and stack.current.outcome in (RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_CANARY):
             stack.current.outcome = RELEASE_OUTCOME_ROLLED_BACK
         stack.current.outcome = _WHEN_REPLACED.get(stack.current.outcome, stack.current.outcome)
+        services = {name_of(service): service for service in reader.find(Service, stack_id=stack.id)}
+        for spec in stack.current.spec.services:
+            if runs_once(spec, services.get(spec.annotations.name)):
+                stack.current.completed_services.append(spec.annotations.name)
         retained = [StackVersion.FromString(item.SerializeToString()) for item in _kept(reader, stack, version)]
         del stack.history[:]
         stack.history.extend(retained)

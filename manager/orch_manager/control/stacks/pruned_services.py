@@ -54,7 +54,8 @@ def _lack_of_room(reader: StoreReader, written: Sequence[Service], retiring: Seq
         check_quotas(reader, written, "cannot keep the pruned services")
     except PolicyRefusal:
         return "the release needs its share of the team's quota"
-    if not any(service.spec.task.resources.reservations.ByteSize() for service in retiring):
+    tasks = (service.spec.task for service in retiring)
+    if not any(task.resources.reservations.ByteSize() or task.container.device_requests for task in tasks):
         return ""
     beside = unplaced(written)
     if beside and unplaced([*(as_removed(service, now_ms) for service in retiring), *written]) < beside:

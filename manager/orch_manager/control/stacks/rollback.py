@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from orch_manager.control.stacks.changes import field_changes, route_changes
 from orch_manager.control.stacks.kept_secrets import as_restored
 from orch_manager.control.stacks.snapshots import content_ids, snapshot
-from orch_manager.state.stack_versions import rollback_target
+from orch_manager.releases.stack_versions import (
+    choose_version,
+    default_target,
+    is_rolled_back,
+    numbered_version,
+)
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.tables import StoreReader
-from orch_model.enums import enum_word
 from orch_model.services import effects
-from orch_model.services.releases import version_has_run
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import ApplyStackRequest, DiffStackRequest, DiffStackResponse, ObjectChange
-from orch_proto.objects_pb2 import Config, Network, ReleaseOutcome, Secret, Service, Stack, StackVersion, Volume
-from orch_rpc.errors import FailedPrecondition, NotFound
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackVersion, Volume
+from orch_rpc.errors import NotFound
 
 
 def version_to_restore(reader: StoreReader, request: ApplyStackRequest, what: str) -> StackVersion:
@@ -27,23 +31,16 @@ def version_to_restore(reader: StoreReader, request: ApplyStackRequest, what: st
         NotFound: the stack or the version does not exist.
         FailedPrecondition: the version never ran, or there is none to return to.
     """
-    stack, wanted = _stack(reader, request.spec.name, what), request.rollback
-    current, history = stack.current, f"orch stack history {request.spec.name}"
-    if request.request_id and request.request_id == current.request_id:
-        return current  # a retry of the rollback that made this version
-    if wanted.to_version:
-        version = _version(stack, wanted.to_version, what)
-        if not version_has_run(version) and not wanted.force:
-            outcome = enum_word(ReleaseOutcome, version.outcome).replace("_", " ")
-            why = f"version {version.number} never ran ({outcome if version.spec.services else 'no services'})"
-            raise FailedPrecondition(what, why, f"choose another from `{history}`, or add --force")
-        return as_restored(reader, stack.id, version, keep_secrets=wanted.keep_secrets)
-    if _is_rolled_back(stack):
-        why = f"it has been rolled back to version {current.restored_version} already"
-        raise FailedPrecondition(what, why, f"choose a version from `{history}`, and name it with --to")
-    if (target := _default_target(reader, stack, keep_secrets=wanted.keep_secrets)) is None:
-        raise FailedPrecondition(what, "no earlier version of it ran", f"`{history}` lists the versions")
-    return target
+    stack = _stack(reader, request.spec.name, what)
+    if request.request_id and request.request_id == stack.current.request_id:
+        return stack.current  # a retry of the rollback that made this version
+    return choose_version(
+        reader,
+        stack,
+        request.rollback,
+        what,
+        partial(as_restored, reader, stack.id, keep_secrets=request.rollback.keep_secrets),
+    )
 
 
 def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
@@ -54,31 +51,20 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
     """
     what = f"cannot compare the versions of stack {request.name}"
     stack = _stack(reader, request.name, what)
-    new = _version(stack, request.to_version, what) if request.to_version else snapshot(reader, stack.id, request.name)
+    new = (
+        numbered_version(stack, request.to_version, what)
+        if request.to_version
+        else snapshot(reader, stack.id, request.name)
+    )
     if request.from_version:
-        old = _version(stack, request.from_version, what)
-    elif _is_rolled_back(stack):
+        old = numbered_version(stack, request.from_version, what)
+    elif is_rolled_back(stack):
         old = stack.current
     else:
-        old = _default_target(reader, stack) or stack.current
+        old = default_target(reader, stack, partial(as_restored, reader, stack.id, keep_secrets=False)) or stack.current
     kinds: tuple[Any, ...] = (Network, Secret, Config, Volume, Service)
     changes = [change for kind in kinds for change in _changes(kind, old, new)]
     return DiffStackResponse(from_version=old.number, to_version=new.number, changes=changes)
-
-
-def _default_target(reader: StoreReader, stack: Stack, *, keep_secrets: bool = False) -> StackVersion | None:
-    """Prefers a version that ran the services that have replicas now: `orch service scale` makes no version."""
-    scaled = StackVersion(spec=stack.current.spec, outcome=stack.current.outcome)
-    modes = {item.spec.annotations.name: item.spec.mode for item in reader.find(Service, stack_id=stack.id)}
-    for spec in scaled.spec.services:
-        if spec.annotations.name in modes:
-            spec.mode.CopyFrom(modes[spec.annotations.name])
-    history = [as_restored(reader, stack.id, version, keep_secrets=keep_secrets) for version in stack.history]
-    return rollback_target(scaled, history) or rollback_target(stack.current, history)
-
-
-def _is_rolled_back(stack: Stack) -> bool:
-    return bool(stack.current.restored_version) and version_has_run(stack.current)
 
 
 def _changes(kind: Any, old: StackVersion, new: StackVersion) -> Iterator[ObjectChange]:
@@ -107,11 +93,3 @@ def _stack(reader: StoreReader, name: str, what: str) -> Stack:
     for stack in reader.find(Stack, name=name):
         return stack
     raise NotFound(what, "there is no stack with this name", "list them with orch stack ls")
-
-
-def _version(stack: Stack, number: int, what: str) -> StackVersion:
-    versions = {version.number: version for version in (stack.current, *stack.history)}
-    if number not in versions:
-        kept = ", ".join(map(str, sorted(versions)))
-        raise NotFound(what, f"its history has no version {number}", f"choose one of {kept}")
-    return versions[number]

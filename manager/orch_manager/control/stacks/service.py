@@ -200,6 +200,7 @@ class StackApi:
                 spec=version.spec,
                 source=version.source,
                 prune=True,
+                rollback=request.rollback,
                 author=request.author,
                 if_version=request.if_version,
                 request_id=request.request_id,

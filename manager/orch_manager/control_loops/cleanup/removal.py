@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from functools import cache, partial
 from itertools import filterfalse
 
+from orch_manager.releases.stack_versions import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids, used_ids
-from orch_manager.state.stack_versions import needed_ids
 from orch_manager.state.volume_copies import predecessors_after_loss, without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader

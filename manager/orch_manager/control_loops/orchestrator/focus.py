@@ -36,12 +36,12 @@ from orch_proto.objects_pb2 import Service, Task
 #: The queued slots that the context has in addition to an update's next batch.
 _QUEUED_SHOWN: Final = 8
 #: The fields of a service that decide whether a slot is at rest.
-_BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", "pending_delete")
+_BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", "pending_delete", "is_skipped")
 
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service's slots are independent of each other."""
-    if is_waiting(service) or stable_version.changes_nodes(service):
+    if is_waiting(service) or service.is_skipped or stable_version.changes_nodes(service):
         return False
     return not (is_standalone(service) or is_scheduled(service) or partner_of(service.spec.task))
 

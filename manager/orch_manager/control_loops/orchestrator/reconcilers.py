@@ -17,17 +17,22 @@ from orch_manager.control_loops.orchestrator import (
     standalone,
     writes,
 )
-from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
+from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.turn import Turn
+from orch_manager.releases.completed_work import has_just_completed, may_complete
 from orch_manager.releases.judge import needs_verdict, record_verdict
 from orch_manager.releases.slots import serving_service
+from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
-from orch_model.services.modes import is_global, is_job
+from orch_manager.store.tables import cluster_of
+from orch_model.compatibility import is_converted
+from orch_model.services.modes import is_global, is_job, is_standalone
+from orch_model.services.releases import ROLLBACK_STATES, UNFINISHED
 from orch_model.services.revisions import is_waiting
 from orch_model.services.workloads import Workload, workload_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
-from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED
+from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_COMPLETED
 
 #: How often an update is checked while it lacks only the nodes' reports of its last requests.
 _REPORT_CHECK_MS: Final = 250
@@ -36,7 +41,11 @@ _REPORT_CHECK_MS: Final = 250
 def reconcile(turn: Turn) -> None:
     """Brings a service's tasks closer to its spec, and judges the result."""
     _forget_routes(turn)
-    _RECONCILERS[workload_of(turn.service)](turn)
+    if turn.service.is_skipped:
+        _reconcile_skipped(turn)
+    else:
+        _RECONCILERS[workload_of(turn.service)](turn)
+        _record_completion(turn)
     if not needs_verdict(turn.transaction, turn.service):
         return
     if turn.transaction.can_stage(Service, turn.service.id):
@@ -84,6 +93,31 @@ def _reconcile_scheduled_job(turn: Turn) -> None:
         _continue_run(turn)
     else:
         turn.transaction.stage(edited)  # which queues it again
+
+
+def _reconcile_skipped(turn: Turn) -> None:
+    """Stops the tasks of the abandoned revision. They stay in the history, because their logs say what went wrong."""
+    live = filter(task_states.should_run, turn.context().tasks)
+    stops = Decisions([SetDesired(task, task_states.SHUTDOWN, "it was rolled back") for task in live])
+    state = turn.service.update_status.state
+    if _change_tasks(turn, stops) and state in UNFINISHED:
+        end = UPDATE_STATE_ROLLBACK_COMPLETED if state in ROLLBACK_STATES else UPDATE_STATE_COMPLETED
+        change = rolling_update.SetUpdateState(end, "rollback completed; the earlier version is not run again")
+        writes.write_update_state(turn.transaction, turn.service, change)
+
+
+def _record_completion(turn: Turn) -> None:
+    service = turn.service
+    if service.has_completed or is_standalone(service) or not may_complete(service):
+        return
+    if not is_converted(cluster_of(turn.transaction)) or not has_just_completed(service, turn.context().tasks):
+        return
+    if turn.transaction.can_stage(Service, service.id):
+        edited = copy_of(service)
+        edited.has_completed = True
+        turn.transaction.stage(edited)
+    else:
+        turn.is_unfinished = True
 
 
 def _reconcile_container(turn: Turn) -> None:

@@ -273,10 +273,10 @@ def with_versions(slots: Slots, decisions: Decisions) -> Decisions:
     """Gives each new task the revision of its slot, and drops those of the slots that have none."""
     actions: list[Action] = []
     for action in decisions.actions:
-        if not isinstance(action, Create):
+        if not isinstance(action, Create) or (revision := slots.revision_for(action.slot)) is slots.service:
             actions.append(action)
-        elif (revision := slots.revision_for(action.slot)) is not None:
-            actions.append(action if revision is slots.service else replace(action, is_stable=True))
+        elif revision is not None and not revision.has_completed:
+            actions.append(replace(action, is_stable=True))
     decisions.actions = actions
     return decisions
 

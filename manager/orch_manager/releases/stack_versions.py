@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import filterfalse
 
 from orch_manager.state.objects import used_ids
+from orch_manager.store.tables import StoreReader
+from orch_model.enums import enum_word
 from orch_model.services import effects
 from orch_model.services.releases import version_has_run
 from orch_proto import objects_pb2 as objects
-from orch_proto.objects_pb2 import Stack, StackVersion
+from orch_proto.control_pb2 import StackRollback
+from orch_proto.objects_pb2 import ReleaseOutcome, Service, Stack, StackVersion
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import FailedPrecondition, NotFound
 
-_UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED, objects.RELEASE_OUTCOME_ROLLED_BACK)
+#: Returns a version as a rollback would restore it, with the secrets and certificates that stay.
+Restore = Callable[[StackVersion], StackVersion]
+UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED, objects.RELEASE_OUTCOME_ROLLED_BACK)
 
 
 def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> StackVersion | None:
@@ -22,7 +28,7 @@ def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> S
     release are skipped if another one ran.
     """
     ran = _proven(earlier, current)
-    is_any = current.outcome in _UNSUCCESSFUL
+    is_any = current.outcome in UNSUCCESSFUL
     present = _without_renewals(current)
     others = (each for each in ran if is_any or not is_same_release(_without_renewals(each), present))
     return next(others, next(iter(ran), None))
@@ -76,3 +82,48 @@ def needed_ids(version: StackVersion) -> set[str]:
     """Returns the IDs of the secrets and configs that a version declares or uses, and the names of its networks."""
     used = map(used_ids, version.spec.services)
     return {*version.secret_ids.values(), *version.config_ids.values()}.union(*used)
+
+
+def choose_version(
+    reader: StoreReader, stack: Stack, wanted: StackRollback, what: str, restore: Restore
+) -> StackVersion:
+    """Returns the version that a rollback restores. Raises `NotFound` or `FailedPrecondition` if there is none."""
+    current, history = stack.current, f"orch stack history {stack.annotations.name}"
+    if wanted.to_version:
+        version = numbered_version(stack, wanted.to_version, what)
+        if not version_has_run(version) and not wanted.force:
+            outcome = enum_word(ReleaseOutcome, version.outcome).replace("_", " ")
+            why = f"version {version.number} never ran ({outcome if version.spec.services else 'no services'})"
+            raise FailedPrecondition(what, why, f"choose another from `{history}`, or add --force")
+        return restore(version)
+    if is_rolled_back(stack):
+        why = f"it has been rolled back to version {current.restored_version} already"
+        raise FailedPrecondition(what, why, f"choose a version from `{history}`, and name it with --to")
+    if (target := default_target(reader, stack, restore)) is None:
+        raise FailedPrecondition(what, "no earlier version of it ran", f"`{history}` lists the versions")
+    return target
+
+
+def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> StackVersion | None:
+    """Prefers a version that ran the services that have replicas now: `orch service scale` makes no version."""
+    scaled = StackVersion(spec=stack.current.spec, outcome=stack.current.outcome)
+    modes = {item.spec.annotations.name: item.spec.mode for item in reader.find(Service, stack_id=stack.id)}
+    for spec in scaled.spec.services:
+        if spec.annotations.name in modes:
+            spec.mode.CopyFrom(modes[spec.annotations.name])
+    history = [restore(version) for version in stack.history]
+    return rollback_target(scaled, history) or rollback_target(stack.current, history)
+
+
+def is_rolled_back(stack: Stack) -> bool:
+    """Returns whether the current version is a rollback that has worked."""
+    return bool(stack.current.restored_version) and version_has_run(stack.current)
+
+
+def numbered_version(stack: Stack, number: int, what: str) -> StackVersion:
+    """Returns a version of a stack, or raises `NotFound`."""
+    versions = {version.number: version for version in (stack.current, *stack.history)}
+    if number not in versions:
+        kept = ", ".join(map(str, sorted(versions)))
+        raise NotFound(what, f"its history has no version {number}", f"choose one of {kept}")
+    return versions[number]

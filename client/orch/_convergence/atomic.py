@@ -1,0 +1,71 @@
+"""Follows an atomic release, which the leader rolls back if it fails."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from typing import Final
+
+from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.wait import Outcome, Progress
+from orch_proto.objects_pb2 import AtomicRelease, ReleaseFailure, Stack
+from orch_rpc.errors import Unavailable
+
+POLL_S: Final = 1.0
+#: How long after the time limit the leader may take to decide. A new leader first waits for the nodes.
+_VERDICT_WAIT_S: Final = 45
+
+
+def atomic_of(stack: Stack, number: int) -> AtomicRelease:
+    """Returns what the leader has stored about an atomic version."""
+    return next((each.atomic for each in (stack.current, *stack.history) if each.number == number), AtomicRelease())
+
+
+async def follow_atomic(
+    follow: Callable[[float], AsyncGenerator[Progress]],
+    read: Callable[[], Awaitable[Stack]],
+    number: int,
+    timeout_s: float,
+) -> AsyncGenerator[Progress]:
+    """Yields the progress of a version until it has converged or the leader has given it up.
+
+    Args:
+        follow: starts an ordinary wait with a time limit. That would take the rollback's success for the release's.
+        read: returns the stack.
+        number: the version.
+        timeout_s: the time limit.
+    """
+    end_s, read_at_s, stack = time.monotonic() + timeout_s + _VERDICT_WAIT_S, 0.0, Stack()
+    while True:
+        async with aclosing(follow(max(POLL_S, end_s - time.monotonic()))) as updates:
+            async for progress in updates:
+                if progress.outcome:
+                    stack = await read()
+                elif time.monotonic() >= read_at_s:
+                    read_at_s = time.monotonic() + POLL_S
+                    with suppress(Unavailable):  # the wait reports that
+                        stack = await read()
+                if atomic_of(stack, number).HasField("failure"):
+                    yield _given_up(progress, atomic_of(stack, number).failure)
+                    return
+                if not progress.outcome:
+                    yield progress
+        is_replaced = stack.current.number != number
+        if is_replaced and stack.current.restored_version:
+            progress = replace(progress, outcome=Outcome.ROLLED_BACK)
+        if is_replaced or progress.outcome is Outcome.CONVERGED or time.monotonic() >= end_s:
+            yield progress
+            return
+        await asyncio.sleep(POLL_S)
+
+
+def _given_up(progress: Progress, failure: ReleaseFailure) -> Progress:
+    """Keeps only the service that has failed. The progress of the others may be that of the rollback."""
+    failed = ServiceConvergence.FAILED
+    unknown = ServiceProgress(failure.service, 0, 0, 0, failed)
+    service = next((each for each in progress.services if each.name == failure.service), unknown)
+    service = replace(service, verdict=failed, reason=failure.reason, failing_task=failure.task_id)
+    return replace(progress, services=[service], outcome=Outcome.ROLLED_BACK)

@@ -1,0 +1,61 @@
+"""Decides when an atomic release is given up. `control.stacks.atomic` then rolls it back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from orch_manager.releases.stack_versions import UNSUCCESSFUL
+from orch_manager.state import task_states
+from orch_manager.state.queries import name_of
+from orch_manager.store.tables import StoreReader
+from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, request_failure, version_has_run
+from orch_model.services.revisions import is_waiting
+from orch_model.services.verdict import last_exit
+from orch_proto import objects_pb2 as objects
+from orch_proto.objects_pb2 import ReleaseFailure, Service, Stack, StackVersion, Task
+
+
+def is_open(stack: Stack) -> bool:
+    """Returns whether the leader may still have to roll back a stack's current version."""
+    version = stack.current
+    if not version.HasField("atomic") or version.atomic.refusal or stack.pending_delete:
+        return False
+    return version.atomic.HasField("failure") or version.outcome != objects.RELEASE_OUTCOME_SUCCEEDED
+
+
+def is_overdue(version: StackVersion, now_ms: int) -> bool:
+    """Returns whether an atomic release has missed its deadline."""
+    return 0 < version.atomic.deadline_unix_ms <= now_ms and not version_has_run(version)
+
+
+def only_awaits_promotion(services: Iterable[Service]) -> bool:
+    """Returns whether a release has come as far as it can without a user, who has no deadline."""
+    outcomes = {service.outcome for service in services if is_in_release(service) and not is_waiting(service)}
+    return objects.RELEASE_OUTCOME_CANARY in outcomes and objects.RELEASE_OUTCOME_IN_PROGRESS not in outcomes
+
+
+def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
+    """Describes why a release is given up. Its rollback soon removes the evidence."""
+    since_ms = stack.current.deployed_at_unix_ms
+
+    def is_stopped(service: Service) -> bool:
+        status = service.update_status
+        return status.state in PAUSED or (status.state in ROLLBACK_STATES and status.started_at_unix_ms >= since_ms)
+
+    def blame(service: Service) -> tuple[bool, bool, bool]:
+        has_failed = service.outcome in UNSUCCESSFUL or is_stopped(service)
+        return has_failed, service.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS, not is_waiting(service)
+
+    service = max(filter(is_in_release, reader.find(Service, stack_id=stack.id)), key=blame, default=Service())
+    failed = filter(task_states.has_failed, reader.find(Task, service_id=service.id))
+    recent = (task for task in failed if task.status.timestamp_unix_ms >= since_ms)
+    task = last_exit(recent) or reader.get(Task, service.trial.task_id) or Task()
+    if is_stopped(service):
+        reason = service.update_status.message
+    elif service.outcome in UNSUCCESSFUL:
+        reason = request_failure(service) or "it has failed"
+    else:
+        reason = "it has not converged in time"
+    if detail := task.status.error or task.status.message:
+        reason += f" ({detail})"
+    return ReleaseFailure(service=name_of(service), reason=reason, task_id=task.id)

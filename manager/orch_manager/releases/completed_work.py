@@ -1,0 +1,72 @@
+"""A rollback does not repeat work that is done: an earlier migration must not meet a later schema.
+
+A job is known by its mode. A one-shot task looks like a server until it completes, so that fact is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from orch_manager.state import task_states
+from orch_model.services.modes import JOB_MODES, desired_tasks
+from orch_model.services.pods import partner_of
+from orch_model.services.revisions import AnyRevision, is_waiting
+from orch_model.services.slots import not_restarted
+from orch_model.services.verdict import may_be_one_shot, start_trial
+from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+
+NOT_RUN = "not run again; --run-jobs would run it"
+
+
+def may_complete(service: Service) -> bool:
+    """Returns whether a service may be a one-shot task. A sharer is not, since each new pod needs its work."""
+    return may_be_one_shot(service) and not service.spec.endpoint.routes and not partner_of(service.spec.task)
+
+
+def has_just_completed(service: Service, tasks: Sequence[Task]) -> bool:
+    """Returns whether every slot of a service that `may_complete` has done its work."""
+    if is_waiting(service) or any(map(task_states.should_run, tasks)):
+        return False
+    done, _ = not_restarted(service, [], list(tasks))
+    return len(done) >= (desired_tasks(service) or 1)
+
+
+def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
+    """Returns whether a spec is a job without a schedule, or a program that its service has run to completion."""
+    if spec.mode.WhichOneof("mode") in JOB_MODES:
+        return not spec.HasField("schedule")
+    revisions: Sequence[AnyRevision] = (current, current.previous) if current else ()
+    return any(each.has_completed and _is_same_work(each.spec, spec) for each in revisions)
+
+
+def completed_in_history(stack: Stack, restored: StackVersion) -> set[str]:
+    """Returns the names of a version's one-shot tasks, as far as the stack's history knows them."""
+    specs = {spec.annotations.name: spec for spec in restored.spec.services}
+    names = set()
+    for version in stack.history:
+        known = specs.keys() & version.completed_services
+        completed = (spec for spec in version.spec.services if spec.annotations.name in known)
+        names.update(spec.annotations.name for spec in completed if _is_same_work(spec, specs[spec.annotations.name]))
+    # The versions of 0.1.0 have no such list, but a dependant may tell.
+    for each in (each for spec in specs.values() for each in spec.depends_on):
+        is_awaited = each.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+        if is_awaited and may_complete(Service(spec=specs.get(each.service))):
+            names.add(each.service)
+    return names
+
+
+def skip_run(service: Service, now_ms: int) -> None:
+    """Lets the latest revision of an editable service count as completed. It gets no tasks."""
+    service.is_skipped = service.has_completed = True
+    service.stable_revision = service.revision
+    service.ClearField("wait")
+    start_trial(service, now_ms)
+
+
+def _is_same_work(one: ServiceSpec, other: ServiceSpec) -> bool:
+    """Leaves out references to networks and secrets, which a version of a stack has in another form."""
+    left, right = one.task.container, other.task.container
+    is_same = all(getattr(left, name) == getattr(right, name) for name in ("image_digest", "entrypoint", "args", "env"))
+    return is_same and one.task.restart.condition == other.task.restart.condition
