@@ -1889,6 +1889,7 @@ class Trial(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     FIGURES_FIELD_NUMBER: _builtins.int
+    GIVER_ID_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     """When the change was made. 0 for a new service."""
     excused_until_unix_ms: _builtins.int
@@ -1896,6 +1897,8 @@ class Trial(_message.Message):
     cause: Global___Cause.ValueType
     task_id: _builtins.str
     """The task that first showed the cause. It may have left the history."""
+    giver_id: _builtins.str
+    """A new service takes over a route of this one. It cannot succeed until their requests have been compared."""
     @_builtins.property
     def figures(self) -> Global___RequestFigures:
         """With CAUSE_FAILING_REQUESTS, and after the automatic rollback that it has caused."""
@@ -1908,10 +1911,11 @@ class Trial(_message.Message):
         cause: Global___Cause.ValueType = ...,
         task_id: _builtins.str = ...,
         figures: Global___RequestFigures | None = ...,
+        giver_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "giver_id", b"giver_id", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ import pytest
 from network.client import NetworkClient
 from network.netlab import BACK, FRONT, call_echo, ping, service, task, tool, tracked, udp_socket, until
 from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
-from orch_network.protocol import Network, PublishedPort, Task, TaskAddress
+from orch_network.protocol import Network, PortTarget, PublishedPort, Task, TaskAddress
 from orch_network.store import DesiredStateStore
 from process_state import in_network_namespace
 
@@ -258,6 +258,20 @@ def test_a_published_port_keeps_the_clients_address(lab: Lab, net: NetworkClient
         flow.connect((lab.NODE_ADDRESS, 5353))
         flow.send(b"?")
         assert lab.CLIENT_ADDRESS.encode() in flow.recv(2048)
+
+
+def test_a_published_port_reaches_each_task_at_its_own_port(lab: Lab, net: NetworkClient) -> None:
+    """Two revisions serve side by side. The port can then pass to another service, on all its addresses."""
+    net.network_set(FRONT)
+    for name, address, number in (("old", "10.0.1.10", 80), ("new", "10.0.1.11", 81)):
+        lab.serve(net.attach(task(name, address)), name, number)
+    both, others = ("10.0.1.10", "10.0.1.11"), (PortTarget("10.0.1.10", 80),)
+    for host_ip in ("127.0.0.1", lab.NODE_ADDRESS):
+        net.port_patch(PublishedPort("tcp", 8080, "net1", "id-web", 81, host_ip, both, other_targets=others))
+    assert {call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] for _ in range(30)} == {"old", "new"}
+    for host_ip in ("127.0.0.1", lab.NODE_ADDRESS):
+        net.port_patch(PublishedPort("tcp", 8080, "net1", "id-other", 80, host_ip, ("10.0.1.10",)))
+    assert {call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] for _ in range(10)} == {"old"}
 
 
 def test_a_published_port_answers_on_the_nodes_own_addresses(lab: Lab, net: NetworkClient) -> None:

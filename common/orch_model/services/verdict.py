@@ -97,8 +97,9 @@ def start_trial_of_count(service: Service, now_ms: int) -> None:
     """Works like `start_trial` for another number of replicas, which does not undo what requests have shown."""
     if fails_requests(service):
         return
-    figures = deepcopy(service.trial.figures)
+    figures, giver_id = deepcopy(service.trial.figures), service.trial.giver_id
     start_trial(service, now_ms)
+    service.trial.giver_id = giver_id
     if figures.requests:
         service.trial.figures.CopyFrom(figures)
 
@@ -142,7 +143,7 @@ def _judge_slots(evidence: Evidence, desired: int) -> Verdict:
         if awaits_promotion(service) and not unproven:
             return Verdict(objects.RELEASE_OUTCOME_CANARY)
     elif proven >= desired:
-        if is_judged_by_requests(service):
+        if is_judged_by_requests(service) or (service.trial.giver_id and not failed):
             return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
         return Verdict(objects.RELEASE_OUTCOME_MONITORED if is_rolling else objects.RELEASE_OUTCOME_SUCCEEDED)

@@ -9,6 +9,7 @@ from typing import Final
 
 from orch_model.bounds.kinds import as_cpus, as_size
 from orch_model.events import failure_text
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import is_paused_by_failure, request_failure
@@ -245,12 +246,13 @@ def paused_update(service: Service, caused_by: str) -> Finding:
 
 def failing_requests(service: Service) -> Finding:
     """Describes a new version that has failed for its answers, and has not been rolled back."""
+    stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)
     return Finding(
         "update",
         "has a canary that fails requests" if has_canary(service) else "has a new version that fails requests",
         request_failure(service),
         "Roll back, or deploy a corrected version.",
-        f"orch service rollback {_name(service)}",
+        f"orch stack rollback {stack}" if service.trial.giver_id else f"orch service rollback {_name(service)}",
         since_unix_ms=service.update_status.started_at_unix_ms,
     )
 

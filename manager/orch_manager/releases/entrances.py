@@ -26,7 +26,7 @@ from orch_model.services.entrances import numbered_ports, ports_among, served_po
 from orch_model.services.modes import desired_tasks, is_standalone
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
-from orch_model.services.verdict import has_lasted
+from orch_model.services.verdict import has_lasted, monitor_period_ms
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Entrance, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -103,6 +103,7 @@ class _Holder:
         self.service = service
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.entrances)
+        self.giver_id = service.trial.giver_id
         self.is_leaving = service.is_retiring or service.pending_delete
         self.has_succeeded = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
 
@@ -136,6 +137,11 @@ class _Holder:
         )
         desired = desired_tasks(service)
         return desired is not None and working >= desired
+
+    @property
+    def lasts_at_ms(self) -> int:
+        """When all its running tasks will have lasted."""
+        return max((task.running_since_unix_ms for task in self._tasks), default=0) + monitor_period_ms(self.service)
 
     def stands_by(self, key: _Key) -> bool:
         return key in self.listed and self.listed[key].is_standby
@@ -184,8 +190,10 @@ def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
             entry.is_given |= successor is not None
     if successor is None:
         return
-    if successor is not server:
+    if server is not None and server is not successor:
         successor.entry(key).is_standby = True
+        if successor.declared[key].route.port and not successor.service.HasField("stable_revision"):
+            successor.giver_id = successor.giver_id or server.service.id
     elif _can_move(successor.declared[key]):
         successor.listed.pop(key, None)
 
@@ -203,9 +211,10 @@ def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
             _assign(key, group)
     changed = []
     for holder in holders:
-        if holder.listed != _by_key(holder.service.entrances):
+        if holder.listed != _by_key(holder.service.entrances) or holder.giver_id != holder.service.trial.giver_id:
             edited = copy_of(holder.service)
             _store(edited, holder.listed)
+            edited.trial.giver_id = holder.giver_id
             if not edited.pending_delete:
                 note_last_route(edited, holder.service, now_ms)
             changed.append(edited)
@@ -245,13 +254,13 @@ class EntranceMover:
     def __init__(self) -> None:
         #: The groups in which a service lists entrances or retires. A group is a stack, or a service outside any.
         self._watched: set[str] = set()
-        #: The groups in which a service stands by. Only there do tasks matter.
-        self._moving: set[str] = set()
+        #: The groups in which a service stands by, each with when one may become ready. Only there do tasks matter.
+        self._moving: dict[str, int | None] = {}
         self._dirty: set[str] = set()
 
     def reset(self, reader: StoreReader) -> None:
         """Queues all services that list entrances."""
-        self._watched, self._moving, self._dirty = set(), set(), set()
+        self._watched, self._moving, self._dirty = set(), {}, set()
         replay(self.observe, reader.all(Service))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
@@ -272,26 +281,27 @@ class EntranceMover:
 
     def step(self, transaction: Transaction) -> int | None:
         """Stores the changes. Those of one stack are stored together, so that each entrance has one server."""
+        self._dirty.update(key for key, due_ms in self._moving.items() if due_ms and due_ms <= transaction.now_unix_ms)
         for group_id in sorted(self._dirty):
             if not transaction.has_room():
                 break
             single = transaction.get(Service, group_id)
             services = [single] if single and not single.stack_id else transaction.find(Service, stack_id=group_id)
-            self._moving.discard(group_id)
+            self._moving.pop(group_id, None)
             concerned = next((each for each in services if each.entrances or each.is_retiring), None)
             if concerned is None:
                 self._watched.discard(group_id)
             else:
                 attempt(concerned, self._settle, transaction, group_id, services)
             self._dirty.discard(group_id)
-        return None
+        return min(filter(None, self._moving.values()), default=None)
 
     def _settle(self, transaction: Transaction, group_id: str, services: Sequence[Service]) -> None:
         holders = _holders(transaction, services, transaction.now_unix_ms)
         for service in _settled(holders, transaction.now_unix_ms):
             transaction.stage(service)
-        if any(each.is_standby for holder in holders for each in holder.listed.values()):
-            self._moving.add(group_id)
+        if times_ms := [holder.lasts_at_ms for holder in holders if any(map(holder.stands_by, holder.listed))]:
+            self._moving[group_id] = min((each for each in times_ms if each > transaction.now_unix_ms), default=None)
 
 
 def _serves(task: StoreObject | None) -> bool:

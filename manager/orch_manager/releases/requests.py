@@ -24,7 +24,9 @@ from orch_model.compatibility import is_converted
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import has_canary
 from orch_model.services.entrances import served_routes
+from orch_model.services.modes import monitor_ms
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
+from orch_model.services.revisions import has_fallback
 from orch_model.services.verdict import is_judged_by_requests
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_FAILING_REQUESTS, NODE_STATE_DOWN, RequestFigures, Service, Task
@@ -111,6 +113,8 @@ class _Count:
     stable_before: Answers
     #: The monotonic time since which the update lacks only the nodes' reports.
     ended_s: float = math.inf
+    #: Since when a successor has had its giver's routes, or 0.
+    passed_ms: int = 0
 
 
 class RequestJudge:
@@ -128,7 +132,7 @@ class RequestJudge:
         self._period_ms = period_ms
         self._counts: dict[str, _Count] = {}
         self._dirty: set[str] = set()
-        #: For each canary with `promote_after`, when that ends. None if it waits for something other than time.
+        #: When each canary with `promote_after`, or successor, is due. None if it waits for something other than time.
         self._promotions_ms: dict[str, int | None] = {}
 
     def reset(self, reader: StoreReader) -> None:
@@ -174,7 +178,7 @@ class RequestJudge:
         # This is read before the answers, because another thread adds reports.
         nodes = (node for node in ingress_nodes(reader) if node.status.state != NODE_STATE_DOWN)
         reported_s = self._traffic.reported_until_s(nodes)
-        comparison = self._compare(service)
+        comparison = self._compare(reader, service)
         count = self._counts[service.id]
         count.ended_s = min(count.ended_s, comparison.now_s)
         limit_s = defaults.EVIDENCE_REPORT_PERIODS * self._period_ms() / 1000
@@ -182,8 +186,11 @@ class RequestJudge:
             return False
         return reported_s < count.ended_s or comparison.failure() is not None
 
-    def _compare(self, service: Service) -> Comparison:
+    def _compare(self, reader: StoreReader, service: Service) -> Comparison:
         candidate, stable = self._traffic.answers(service)
+        if giver := reader.get(Service, service.trial.giver_id):
+            latest, previous = self._traffic.answers(giver)
+            stable = previous if has_fallback(giver) else latest
         update = (*compared_versions(service), service.update_status.started_at_unix_ms)
         count = self._counts.get(service.id)
         if count is None or count.update != update:
@@ -196,7 +203,7 @@ class RequestJudge:
         )
 
     def _judge(self, transaction: Transaction, service: Service) -> None:
-        comparison = self._compare(service)
+        comparison = self._compare(transaction, service)
         if fails_requests(service) or not is_converted(cluster_of(transaction)):  # a failure could not be stored yet
             return
         figures, baseline = comparison.failure(), comparison.baseline()
@@ -205,12 +212,32 @@ class RequestJudge:
             edited.trial.cause, edited.trial.task_id = CAUSE_FAILING_REQUESTS, ""
             edited.trial.figures.CopyFrom(figures)
             transaction.stage(edited)
+        elif service.trial.giver_id:
+            self._promotions_ms[service.id] = self._accept_if_due(transaction, service, comparison)
         elif baseline is not None and comparison.stored_baseline is None:
             edited = copy_of(service)
             edited.previous.requests, edited.previous.errors = baseline.requests, baseline.errors
             transaction.stage(edited)  # which queues it again
         elif _promotes_itself(service):
             self._promotions_ms[service.id] = self._promote_if_due(transaction, service, comparison)
+
+    def _accept_if_due(self, transaction: Transaction, service: Service, comparison: Comparison) -> int | None:
+        """Lets a successor succeed once it has had its routes for the monitor period. Returns when to try again."""
+        count, now_ms = self._counts[service.id], transaction.now_unix_ms
+        if any(each.is_standby for each in service.entrances):
+            count.passed_ms, count.ended_s = 0, math.inf
+            return None
+        count.passed_ms = count.passed_ms or now_ms
+        if comparison.has_traffic() and comparison.baseline() is not None:
+            due_ms = count.passed_ms + monitor_ms(service.spec.update)
+            if now_ms < due_ms:
+                return due_ms
+            if self.awaits_reports(transaction, service):
+                return now_ms + self._period_ms()
+        edited = copy_of(service)
+        edited.trial.giver_id = ""
+        transaction.stage(edited)
+        return None
 
     def _promote_if_due(self, transaction: Transaction, service: Service, comparison: Comparison) -> int | None:
         """Returns when to try again, if the canary lacks only time."""
@@ -225,6 +252,8 @@ class RequestJudge:
 
 
 def _is_judged(service: Service) -> bool:
+    if service.trial.giver_id:
+        return not service.pending_delete
     return is_judged_by_requests(service) or (has_candidate(service) and _promotes_itself(service))
 
 

@@ -123,7 +123,7 @@ class TrafficTable:
                 if history := histories.get(each.spec_version):
                     histories[each.spec_version] = history.with_report(each.requests, each.errors, now_s)
             self._answers[service_id] = histories
-            if has_candidate(service):
+            if has_candidate(service) or service.trial.giver_id:
                 self.answered.add(service_id)
                 self.on_news()
 

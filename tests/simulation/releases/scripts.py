@@ -92,6 +92,8 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         RollBackStack(),
     ),
     "port-changes-before-tasks": (Shape(port=True), Deploy(), Deploy("crashes", new_port=True)),
+    "renamed-service-cannot-have-the-port": (Shape(port=True), Deploy(), Deploy(rename=True, new_port=True)),
+    "renamed-service-fails-requests": (Shape(route=True), Deploy(), Deploy("answers 500", rename=True, atomic=True)),
     "sidecar-bypasses-canary": (Shape(canary=True, pod=True), Deploy(), Deploy()),
     "unplaced-replica-blocks-update": (Shape(replicas=4, one_per_node=True, order="stop-first"), Deploy(), Deploy()),
     "deploy-and-history-disagree": (Shape(migration="one-shot", waits=False), Deploy(), Deploy(migration="fails late")),

@@ -184,3 +184,16 @@ def test_a_renamed_service_takes_over_when_it_works() -> None:
             assert (shop.answers(), shop.is_tidy(), len(shop.store.all(Service))) == ({("fourth", 4)}, True, 1)
 
     run(scenario())
+
+
+def test_a_renamed_service_is_judged_by_the_requests_of_its_giver() -> None:
+    """Its health check passes. The next one has none."""
+
+    async def scenario() -> None:
+        async with running(has_visitors=True, web=site(1)) as shop:
+            await shop.release(second=site(2, "answers 500"))
+            assert (shop.answers(), (await shop.history())[2]) == ({("web", 1)}, "failed")
+            await shop.release(third=site(3) | {"healthcheck": {"disable": True}})
+            assert (shop.answers(), shop.is_tidy()) == ({("third", 3)}, True)
+
+    run(scenario())
