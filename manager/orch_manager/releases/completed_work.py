@@ -44,7 +44,7 @@ def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
 def completed_in_history(stack: Stack, restored: StackVersion) -> set[str]:
     """Returns the names of a version's one-shot tasks, as far as the stack's history knows them."""
     specs = {spec.annotations.name: spec for spec in restored.spec.services}
-    names = set()
+    names: set[str] = set()
     for version in stack.history:
         known = specs.keys() & version.completed_services
         completed = (spec for spec in version.spec.services if spec.annotations.name in known)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from orch_manager.admission.ports import is_route_port
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
@@ -16,6 +15,7 @@ from orch_model.network.published_ports import protocol_name
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import partner_of
 from orch_model.services.revisions import has_fallback
+from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST
@@ -47,7 +47,9 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         held = _exclusive_uses(service.spec)
         if has_fallback(service):
             held |= _exclusive_uses(service.previous.spec)
-        if any(map(is_route_port, service.spec.endpoint.ports)):
+        if any(
+            port.published_port in (defaults.HTTP_PORT, defaults.HTTPS_PORT) for port in service.spec.endpoint.ports
+        ):
             held.add(_ROUTE_PORTS)
         if use := min(held & successors.keys(), default=""):
             reasons[service.id] = f"{successors[use]} takes over {use}"
