@@ -17,6 +17,8 @@ from typing import Final, TypeVar
 from orch import OrchError
 from orch_docker.documents import Json
 from orch_gateway.backend import Backend
+from orch_model.services import effects
+from orch_model.services.pods import pod_version
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 
@@ -147,10 +149,17 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
     return MirroredState(revision, services, tasks, followed, networks, nodes, cluster, rendered, versions)
 
 
+def _was_edited(old: Service, new: Service) -> bool:
+    if pod_version(old) != pod_version(new):
+        # `docker stack deploy` reads all services first. Its update of one member of a pod also writes the others.
+        return not effects.changes(old.spec, new.spec).keys() <= {"task.pod_version", "update", "rollback"}
+    return (old.spec, old.spec_version) != (new.spec, new.spec_version)
+
+
 def _equal_versions(service: Service, old: MirroredState) -> tuple[int, ...]:
     before = old.services.get(service.id)
     if before is service:
         return old.equal_versions[service.id]
-    if before is None or (before.spec, before.spec_version) != (service.spec, service.spec_version):
+    if before is None or _was_edited(before, service):
         return (service.meta.version_index,)
     return (service.meta.version_index, *old.equal_versions[service.id])[:_EQUAL_VERSIONS]

@@ -112,23 +112,38 @@ def test_updates_take_one_pod_after_another(updated: str, order: str, memory_mib
 
 @pytest.mark.parametrize("action", [types.FAILURE_ACTION_PAUSE, types.FAILURE_ACTION_ROLLBACK])
 def test_a_broken_sharer_costs_no_start_first_pod(action: types.FailureAction.ValueType) -> None:
-    """The old pods keep running, and the new one is dropped."""
+    """The old pods keep running, and a rollback drops the new one. Only the sharer has a failure action."""
 
     async def scenario(cluster: PodCluster) -> None:
         vpn, app = member("vpn"), member("app", "vpn")
         vpn.update.order = types.UPDATE_ORDER_START_FIRST
+        vpn.update.ClearField("failure_action")
+        vpn.update.ClearField("max_failure_ratio")
         app.update.failure_action, app.update.max_failure_ratio = action, 0
         await cluster.settle(vpn, app)
-        before = cluster.ids("vpn"), cluster.ids("app")
+        before = cluster.ids("vpn") | cluster.ids("app")
         app.task.container.env.append("BROKEN=1")
         cluster.behaviour.broken_env = "BROKEN=1"
         await cluster.deploy(LOCAL, stack(vpn, app))
         await asyncio.sleep(5)
-        assert (cluster.ids("vpn"), cluster.ids("app")) == before
+        assert {task.id for task in cluster.store.all(Task) if task_states.is_serving(task)} == before
+        assert len(cluster.ids("vpn")) == (3 if action == types.FAILURE_ACTION_PAUSE else 2)
         (state,) = (each.update_status.state for each in cluster.store.find(Service, name="shop_app"))
         assert state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
 
     simulate(scenario)
+
+
+@simulated
+async def test_new_limits_of_a_sharer_replace_no_pod(cluster: PodCluster) -> None:
+    """They are sent to its running task."""
+    vpn, app = member("vpn", replicas=1), member("app", "vpn", replicas=1)
+    await cluster.settle(vpn, app)
+    (before,) = cluster.ids("app")
+    app.task.resources.limits.nano_cpus = 10**8
+    await cluster.deploy(LOCAL, stack(vpn, app))
+    await asyncio.sleep(2)
+    assert [(task.id, task.spec.resources.limits.nano_cpus) for task in cluster.live("app")] == [(before, 10**8)]
 
 
 @simulated

@@ -216,12 +216,14 @@ def test_a_broken_member_of_a_pod_ends_the_wait(broken: str, other: str, *, is_u
         async with deployed(*[stack(*specs.values())] * is_update) as cluster:
             cluster.behaviour.broken_env = "BROKEN=1"
             specs[broken].task.container.env.append("BROKEN=1")
-            specs[broken].update.failure_action, specs[broken].update.max_failure_ratio = FAILURE_ACTION_PAUSE, 0
+            specs["vpn"].update.failure_action, specs["vpn"].update.max_failure_ratio = FAILURE_ACTION_PAUSE, 0
             api = client(cluster)
             loaded = orch.LoadedStack(stack(*specs.values()), (), (), "", orch.NameSource.COMMAND_LINE)
             last = await last_progress(api.stacks.wait(await api.stacks.deploy(loaded), timeout_s=40))
             assert last.outcome is (orch.Outcome.ROLLED_BACK if is_update else orch.Outcome.FAILED)
-            assert f"shop_{other}: waits for shop_{broken}, which is in its pod" in last.reasons
+            reason = "update paused" if is_update else f"waits for shop_{broken}, which is in its pod"
+            assert f"shop_{other}: {reason}" in last.reasons
+            assert f"{broken}.1 failed" in last.reasons or not is_update
 
     run(scenario())
 

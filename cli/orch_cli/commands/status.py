@@ -44,7 +44,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             tables = {
                 each.spec.annotations.name: [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, each)
                 for each in snapshot.services.values()
-                if awaits_promotion(each) and not promotion_refusal(each)
+                if awaits_promotion(each) and not promotion_refusal(each) and not each.rolls_with_pod
                 if arguments.stack in ("", snapshot.stack_name(each))
             }
     except orch.OrchError as error:

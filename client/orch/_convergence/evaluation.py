@@ -294,7 +294,8 @@ def _is_canary_settled(service: Service, live: list[Task], canaries: int, desire
     stable = [task for task in live if task.spec_version == service.previous.spec_version]
     if any(task.status.state != TASK_STATE_RUNNING and not task.restart_count for task in stable):
         return False
-    if is_global(service):  # paused nodes count as desired, but get no canary
+    # Paused nodes count as desired, but get no canary. A sharer has as many canaries as its partner.
+    if is_global(service) or service.rolls_with_pod:
         return canaries >= len(live) - len(stable) and bool(canaries or not desired)
     missing = (desired if are_additional else desired - wanted) - len(stable)
     policy = service.spec.task.restart

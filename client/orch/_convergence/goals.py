@@ -139,7 +139,10 @@ class DrainGoal(Goal):
         service.spec.ClearField("schedule")
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
         replicas = desired_tasks(stored) or 0
-        if has_canary(stored) and not is_global(stored) and canary_count(stored, replicas)[1]:
+        are_additional = canary_count(stored, replicas)[1]
+        if stored.rolls_with_pod:  # the settings are its owner's
+            are_additional = len({(task.slot, task.spec_version) for task in tasks if _is_live(task)}) >= 2 * replicas
+        if has_canary(stored) and not is_global(stored) and are_additional:
             # Additional canaries share the slots of the stable tasks. Here they count as further replicas.
             service.spec.mode.replicated.replicas *= 2
             tasks = [_in_slot(task, task.slot + replicas) if is_current(task, stored) else task for task in tasks]

@@ -7,8 +7,9 @@ from dataclasses import replace
 from typing import Final
 
 from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress, apply_dependencies
-from orch_model.services.pods import partners_of
-from orch_proto.objects_pb2 import Service
+from orch_model.services.pods import is_pod_release, partners_of
+from orch_model.services.revisions import has_fallback
+from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service
 
 _HOLDS_UP: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
 
@@ -22,24 +23,39 @@ def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Ser
 
 
 def _awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:
-    """Returns the partners and sharers of each member of a pod that still lacks tasks, by name."""
-    specs = {each.spec.annotations.name: each.spec for each in services}
+    """Returns the partners and sharers of each member of a pod that cannot finish without them, by name."""
+    by_name = {each.spec.annotations.name: each for each in services}
+    specs = {name: each.spec for name, each in by_name.items()}
     members: dict[str, list[str]] = {}
     for name in found:
         for partner in filter(found.__contains__, partners_of(specs[name], specs)):
             for one, other in ((name, partner), (partner, name)):
-                if found[one].verdict is ServiceConvergence.WORKING and found[one].up_to_date < found[one].desired:
+                if _needs_its_pod(by_name[one], found[one]):
                     members.setdefault(one, []).append(other)
     return members
+
+
+def _needs_its_pod(service: Service, progress: ServiceProgress) -> bool:
+    if progress.verdict is ServiceConvergence.WAITING:
+        return is_pod_release(service)
+    lacks_tasks = progress.up_to_date < progress.desired
+    return progress.verdict is ServiceConvergence.WORKING and (lacks_tasks or has_fallback(service))
 
 
 def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
     """Like `apply_dependencies`, but also ends the wait for members of a pod that another member holds up."""
     own = dict(own)
+    for service in services:
+        name, partner = service.spec.annotations.name, own.get(service.wait.service)
+        # It came with a release that its partner has given up.
+        if name in own and service.wait.reason == WAIT_REASON_PARTNER and partner and not own[name].running:
+            own[name] = replace(own[name], verdict=ServiceConvergence.ROLLED_BACK)
     while True:
         found = {each.name: each for each in apply_dependencies(services, own)}
         if not (held := dict(_held_up(services, found))):
-            return list(found.values())
+            # The canaries are those of the pod, which one command promotes.
+            sharers = {each.spec.annotations.name for each in services if each.rolls_with_pod}
+            return [replace(each, canaries=None) if each.name in sharers else each for each in found.values()]
         own |= held
 
 

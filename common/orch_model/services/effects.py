@@ -83,6 +83,11 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     return not _NEW_TASKS.isdisjoint(changes(old, new).values())
 
 
+def replaces_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Returns whether tasks created from `old` need more than new limits to match `new`."""
+    return EFFECT_REPLACES in changes(old, new).values()
+
+
 def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Returns whether tasks created from `old` only need new resource limits to match `new`."""
     return _NEW_TASKS.intersection(changes(old, new).values()) == {EFFECT_RESIZES}

@@ -12,7 +12,7 @@ from typing import Final
 
 from orch_model.services.modes import JOB_MODES
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Revision, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 
 SERVICE_PREFIX: Final = "service:"
@@ -28,6 +28,16 @@ def partner_of(task: TaskSpec) -> str:
 def keeps_partner(service: Service) -> bool:
     """Returns whether the previous version of a service has the same partner, so that it can stand in for this one."""
     return partner_of(service.spec.task) == partner_of(service.previous.spec.task)
+
+
+def pod_version(revision: Service | Revision) -> int:
+    """Returns the number that a revision shares with those of the other members that run beside it."""
+    return revision.spec.task.pod_version
+
+
+def is_pod_release(service: Service) -> bool:
+    """Returns whether the latest revision of a service has come with one for each member of its pod."""
+    return service.HasField("previous") and pod_version(service) != pod_version(service.previous)
 
 
 def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:

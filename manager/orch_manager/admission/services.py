@@ -104,6 +104,7 @@ def completed_spec(
     """
     spec = copy_spec(desired)
     spec.task.ClearField("grants")
+    spec.task.pod_version = current.spec.task.pod_version if current else 0
     container = spec.task.container
     if not spec.mode.WhichOneof("mode"):
         spec.mode.replicated.replicas = defaults.REPLICAS

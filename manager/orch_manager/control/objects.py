@@ -39,6 +39,7 @@ from orch_manager.control.stacks.history import RequestOrigin
 from orch_manager.control.stacks.images import apply_pins, check_restorable, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.route_ports import read_exposed_ports, set_route_ports
+from orch_manager.control.stacks.snapshots import declaration
 from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.threads import in_thread
 from orch_manager.control_loops.allocator.addresses import AllocationError
@@ -47,11 +48,14 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pauses import with_update_paused, with_update_running
+from orch_manager.releases.pod_versions import Member, join_pod, rollbacks_of_mates
+from orch_manager.releases.pods import steered_service
 from orch_manager.releases.promotion import with_requested_promotion
 from orch_manager.state.containers import remove_container
 from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import owner_of, owner_of_new, stack_label
+from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
@@ -159,6 +163,7 @@ class ObjectApi:
             check_not_removed(transaction, spec, ServiceSpec(), what)
             admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(self._clock.unix_ms(), team))
             item = Service(id=object_id, team=team, spec=spec, spec_version=1, revision=1)
+            join_pod(transaction, item)
             start_waiting(item, self._clock.unix_ms())
         elif label == "config":
             item = kind(id=object_id, team=team, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
@@ -254,9 +259,7 @@ class ObjectApi:
         image_warnings: list[str] = []
         if request.rollback or request.restart:
             # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
-            restored = restart_or_rollback_spec(current, request, what)
-            await check_restorable(self._calls, [restored.task], [current.spec.task], what)
-            await check_proxy_ports(self._store, self._calls, [restored], what)
+            await self._check_restart_or_rollback(request, current, what)
         else:
             spec = self._new_spec(request.spec, kind, what)
             await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
@@ -269,8 +272,13 @@ class ObjectApi:
             item: Any = transaction.edit(kind, current.id)
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
             check_version(current if has_same_settings(current, item) else item, request.version_index, what)
+            pod = pod_services(transaction, item) if kind is Service else []
             new, more = self._write_update(transaction, request, item, spec=spec, what=what)
             self._membership.record(transaction, old, new, origin)
+            for mate in pod:
+                changed = transaction.edit(Service, mate.id)
+                if mate.id != new.id and declaration(transaction, mate) != declaration(transaction, changed):
+                    self._membership.record(transaction, mate, changed, origin)
             if isinstance(new, Service):
                 write_logins(transaction, new.stack_id or new.id, request.logins)
             return new, warnings + more
@@ -286,6 +294,14 @@ class ObjectApi:
             return updated, warnings + self._nodes.warnings(self._store, current, updated)
         return updated, image_warnings + warnings
 
+    async def _check_restart_or_rollback(self, request: UpdateRequest, current: Service, what: str) -> None:
+        members = [Member(restart_or_rollback_spec(current, request, what), current)]
+        if not request.restart:
+            members += rollbacks_of_mates(self._store, current, what)
+        present = [stored.spec.task for _, stored in members if stored]
+        await check_restorable(self._calls, [spec.task for spec, _ in members], present, what)
+        await check_proxy_ports(self._store, self._calls, [spec for spec, _ in members], what)
+
     async def _steer_update(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
         verb = "run" if request.run else "promote" if request.promote else "pause" if request.pause else "resume"
         what, author = f"cannot {verb} {label_of(type(current))} {name_of(current)}", current_author()
@@ -295,6 +311,7 @@ class ObjectApi:
         def write(transaction: Transaction) -> Service:
             service = transaction.edit(Service, current.id)
             check_version(service, request.version_index, what)
+            service = steered_service(transaction, service)
             if request.run:
                 edited = with_requested_run(transaction, service, author, self._clock.unix_ms(), what)
             elif request.promote:
@@ -406,9 +423,7 @@ class ObjectApi:
         what = _cannot_update(request, current)
         spec: Any = None
         if request.rollback or request.restart:
-            restored = restart_or_rollback_spec(current, request, what)
-            await check_restorable(self._calls, [restored.task], [current.spec.task], what)
-            await check_proxy_ports(self._store, self._calls, [restored], what)
+            await self._check_restart_or_rollback(request, current, what)
         elif kind is Node:
             spec = self._new_spec(request.spec, kind, what)
             await in_thread(self._store, partial(check_spec, "node", spec, what))
@@ -422,6 +437,8 @@ class ObjectApi:
                 warnings = apply_availability(transaction, item, spec, force=request.force)
                 self._write_update(transaction, request, item, spec=spec, what=what)
                 return warnings + self._nodes.warnings(transaction, current, item)
+            if request.promote or request.resume:
+                item = steered_service(transaction, item)
             if request.promote:
                 transaction.update(with_requested_promotion(item, self._clock.unix_ms(), what, force=request.force))
                 return []

@@ -13,6 +13,7 @@ from orch_manager.control.stacks.membership import StackMembership
 from orch_manager.control_loops.orchestrator import jobs, schedules
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
+from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
 from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
@@ -50,32 +51,40 @@ def write_spec(
     rollback: bool,
     run_jobs: bool = False,
 ) -> tuple[Service, list[str]]:
-    """Admits and writes a service's new spec. Returns the service and any warnings."""
-    if not rollback:
-        spec = respelled(spec, service)
-    elif missing := missing_references(transaction, spec):
-        reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
-        stack = transaction.get(Stack, service.stack_id)
-        advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
-        raise FailedPrecondition(what, reason, advice)
-    check_not_removed(transaction, spec, service.spec, what)
+    """Admits and writes a service's new spec, and what follows for its pod. Returns the service and any warnings."""
+    if rollback:
+        members = [Member(spec, service), *rollbacks_of_mates(transaction, service, what)]
+    else:
+        spec = copy_spec(respelled(spec, service))
+        spec.task.pod_version = service.spec.task.pod_version  # another member may have changed during the request
+        members = [Member(spec, service)]
+    for new, current in members:
+        if rollback and (missing := missing_references(transaction, new)):
+            reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
+            stack = transaction.get(Stack, service.stack_id)
+            advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
+            raise FailedPrecondition(what, reason, advice)
+        check_not_removed(transaction, new, (current or service).spec, what)
     context = RequestContext(now_ms, service.team, is_rollback=rollback)
-    warnings = admit_services(transaction, [ServiceWrite(spec, service)], what, context)
+    warnings = admit_services(transaction, [ServiceWrite(*member) for member in members], what, context)
+    members += number_pods(transaction, members)
     is_done = rollback and runs_once(spec, service)
     if is_done and run_jobs:  # a completed task of that revision may still have its slot
         spec.task.force_update = max(spec.task.force_update, service.spec.task.force_update) + 1
-    edited = with_new_spec(service, spec, now_ms, is_rollback=rollback)
+    written = [with_new_spec(current, new, now_ms, is_rollback=rollback) for new, current in members if current]
+    edited = written[0]
     if is_done and not run_jobs:
         skip_run(edited, now_ms)
         warnings.append(f"{name_of(service)} is {NOT_RUN}")
     membership.assign(transaction, edited, what)
-    check_quotas(transaction, [edited], what)
+    check_quotas(transaction, written, what)
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         schedules.start_run(edited, now_ms, "the job was restarted")
-    if rollback and not is_job(service):
-        note_requested_rollback(edited, now_ms)
-    transaction.update(edited)
+    for each in written:
+        if rollback and not is_job(service):
+            note_requested_rollback(each, now_ms)
+        transaction.update(each)
     if is_standalone(edited):
         update_tasks(transaction, edited)
     return edited, warnings if rollback else []  # an update has collected them before the write

@@ -14,6 +14,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.pods import partner_of
 from orch_model.services.releases import UNFINISHED, is_paused_by_failure
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.verdict import start_trial, start_trial_of_count
@@ -52,7 +53,9 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     edited = _with_rollout(edited, service, now_ms, is_rollback=is_rollback)
     keep_entrances(edited, service)
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
-    replaces_tasks = effects.needs_new_tasks(service.spec, spec) and not effects.only_limits_differ(service.spec, spec)
+    replaces_tasks = effects.replaces_tasks(service.spec, spec)
+    if replaces_tasks or not effects.is_same_program(service.spec, spec):
+        edited.rolls_with_pod = replaces_tasks and bool(partner_of(spec.task))
     if is_rollback or (has_fallback(service) and edited.revision == service.stable_revision):
         edited.ClearField("wait")
     elif replaces_tasks or is_waiting(service):

@@ -14,8 +14,9 @@ from orch_manager.store.schema import copy_of
 from orch_model.job_runs import is_between_runs
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled
+from orch_model.services.pods import is_pod_release
 from orch_model.services.releases import PAUSED, ROLLBACK_STATES
-from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
+from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_proto.objects_pb2 import (
     WAIT_REASON_CONDITION,
     WAIT_REASON_PROMOTION,
@@ -171,7 +172,7 @@ def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False
         if is_between_runs(service):
             return
         accepts_stable = True
-    if service.spec.depends_on:
+    if service.spec.depends_on or (is_pod_release(service) and not is_stable(service)):  # another member may have some
         service.wait.CopyFrom(Wait(message=UNCHECKED, since_unix_ms=now_ms, accepts_stable=accepts_stable))
 
 

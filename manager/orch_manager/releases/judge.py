@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
+from orch_manager.releases.pods import rollout_members
 from orch_manager.releases.stack_outcomes import is_on_trial
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
@@ -15,11 +17,13 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.releases import fails_requests, is_in_release
-from orch_model.services.revisions import is_stable, is_waiting
+from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.slots import is_unplaced
-from orch_model.services.verdict import Evidence, judge, start_trial
+from orch_model.services.verdict import Evidence, Verdict, judge, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
+
+_GOOD: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED, objects.RELEASE_OUTCOME_CANARY)
 
 
 def needs_verdict(reader: StoreReader, service: Service) -> bool:
@@ -38,6 +42,8 @@ def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[T
     if is_new_failure and _others_are_starting(transaction, service):
         edited.trial.excused_until_unix_ms = transaction.now_unix_ms
         verdict = judge(replace(evidence, service=edited))
+    if verdict.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
+        verdict = Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
     edited.outcome = verdict.outcome
     # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
     if verdict.cause != service.trial.cause:
@@ -50,6 +56,19 @@ def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[T
     if edited != service:
         transaction.stage(edited)
     return verdict.review_at_ms
+
+
+def _pod_works(transaction: Transaction, service: Service) -> bool:
+    """Returns whether the other members let a candidate succeed. The owner judges for all, and its sharers follow."""
+    owner, *sharers = rollout_members(transaction, service)
+    if owner.id != service.id:
+        return owner.outcome in _GOOD
+    for sharer in sharers:
+        tasks = transaction.find(Task, service_id=sharer.id)
+        verdict = judge(_evidence(transaction, sharer, tasks, transaction.now_unix_ms))
+        if verdict.outcome not in _GOOD and not is_waiting(sharer):
+            return False
+    return True
 
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
@@ -69,6 +88,10 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
 def _evidence(
     reader: StoreReader, service: Service, tasks: Sequence[Task], now_ms: int, proven_slots: int = 0
 ) -> Evidence:
+    if service.rolls_with_pod:  # the owner's settings say how long to watch it, and how many failures to tolerate
+        owner, service = rollout_members(reader, service)[0], copy_of(service)
+        service.spec.update.CopyFrom(owner.spec.update)
+        service.spec.rollback.CopyFrom(owner.spec.rollback)
     return Evidence(service, tasks, partial(_is_down, reader), now_ms, proven_slots)
 
 

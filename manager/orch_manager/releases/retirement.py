@@ -12,8 +12,9 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.network.published_ports import protocol_name
+from orch_model.services.canary import exclusive_volume
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import keeps_partner, partner_of, pod_version
 from orch_model.services.revisions import has_fallback
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
@@ -36,7 +37,13 @@ def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
 def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: Iterable[Service]) -> dict[str, str]:
     """Returns why pruned services cannot run beside those that a deploy writes, by ID."""
     successors: dict[str, str] = {}
+    pod_versions: dict[str, int] = {}
+    #: By the name of a pod's former member, a sharer that cannot run in both the old and the new pods.
+    single_writers: dict[str, Service] = {}
     for service in written:
+        pod_versions[name_of(service)] = pod_version(service)
+        if has_fallback(service) and not keeps_partner(service) and exclusive_volume(service.spec):
+            single_writers[partner_of(service.previous.spec.task)] = service
         # What two services have shared before, they can go on sharing.
         before = _exclusive_uses((reader.get(Service, service.id) or Service()).spec)
         successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
@@ -51,11 +58,20 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
             port.published_port in (defaults.HTTP_PORT, defaults.HTTPS_PORT) for port in service.spec.endpoint.ports
         ):
             held.add(_ROUTE_PORTS)
+        partner = partner_of(service.spec.task)
+        if pod_versions.get(partner, pod_version(service)) != pod_version(service):
+            held.discard(_place_in_pod(partner))  # it stays in the old pods, and its successor joins the new ones
+        if sharer := single_writers.get(name_of(service)):
+            reasons[service.id] = f"{name_of(sharer)} leaves its pod with volume {exclusive_volume(sharer.spec)}"
         if use := min(held & successors.keys(), default=""):
             reasons[service.id] = f"{successors[use]} takes over {use}"
             for member in pod_services(reader, service):
                 reasons.setdefault(member.id, f"it is in a pod with {name_of(service)}")
     return reasons
+
+
+def _place_in_pod(partner: str) -> str:
+    return f"its place in the pod of {partner}"
 
 
 def _exclusive_uses(spec: ServiceSpec) -> set[str]:
@@ -73,7 +89,7 @@ def _exclusive_uses(spec: ServiceSpec) -> set[str]:
     if spec.task.container.namespaces.network == "host":
         uses.add("its ports on the host's network")
     if partner := partner_of(spec.task):
-        uses.add(f"its place in the pod of {partner}")  # both would listen on the same ports
+        uses.add(_place_in_pod(partner))  # both would listen on the same ports
     if spec.HasField("schedule"):
         uses.add("its scheduled runs")
     return uses

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from orch_manager.state import task_states
 from orch_model.services.canary import canary_count, exclusive_volume, has_canary
 from orch_model.services.modes import Slot, is_job, monitor_ms
-from orch_model.services.pods import keeps_partner, partner_of
+from orch_model.services.pods import keeps_partner
 from orch_model.services.releases import effective_config, has_candidate
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import (
@@ -77,7 +77,7 @@ def shares_slots(service: Service) -> bool:
 
 def is_in_first_batch(service: Service, tasks: Iterable[Task], now_ms: int) -> bool:
     """Returns whether a candidate has begun to replace the stable revision, and none of these tasks has passed."""
-    if not shares_slots(service) or partner_of(service.spec.task):
+    if not shares_slots(service):
         return False
     new = (task for task in tasks if task_states.is_serving(task) and belongs_to(task, service))
     return all(now_ms < monitored_until_ms(task, service) for task in new)

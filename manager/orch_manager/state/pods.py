@@ -39,6 +39,16 @@ def pod_services(reader: StoreReader, service: Service) -> list[Service]:
     return members
 
 
+def running_members(reader: StoreReader, owner: Service) -> list[Service]:
+    """Works like `pod_services`, but a retiring owner also keeps the sharers that its successor has taken over."""
+    members = pod_services(reader, owner)
+    stack = reader.find(Service, stack_id=owner.stack_id) if any(each.is_retiring for each in members) else ()
+    for member in members:
+        known, name = {each.id for each in members}, member.spec.annotations.name
+        members += [each for each in stack if partner_of(each.previous.spec.task) == name and each.id not in known]
+    return members
+
+
 def owner_task(reader: StoreReader, task: Task) -> Task:
     """Returns the task that has the network namespace and the addresses which a task uses."""
     seen = {task.id}
@@ -51,7 +61,7 @@ def pod_tasks(reader: StoreReader, task: Task) -> list[Task]:
     """Returns the owner's task, and after it the unfinished tasks that share its network namespace."""
     owner = owner_task(reader, task)
     members, service = {owner.id: owner}, reader.get(Service, owner.service_id)
-    for sharer in pod_services(reader, service)[1:] if service else ():
+    for sharer in running_members(reader, service)[1:] if service else ():
         for other in reader.find(Task, slot=(sharer.id, slot_of(owner))):
             if other.partner_task_id in members and not task_states.is_terminal(other):
                 members[other.id] = other

@@ -49,10 +49,6 @@ FALSE_HISTORY = "verdicts_agree: a version that cannot work is recorded as succe
 NO_DATA = "data_stays: a task started without the data"
 
 FAULTS = [
-    Fault(
-        "sidecar-bypasses-canary", ["goes_as_far_as_asked: the sidecar has passed the canary"], lambda s: s.shape.pod
-    ),
-    Fault("service-rollback-splits-pod", ["rollback_restores: the sidecar has not returned"], lambda s: s.shape.pod),
     # Volumes, and requests that fail outside a release.
     Fault("all-requests-fail-all-is-well", [REQUESTS_FAIL], lambda s: not s.now.good_sites),
     Fault("scaling-splits-volume", [NO_DATA], lambda s: not s.shape.autoscale and max(s.counts) > 1),

@@ -125,6 +125,13 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
     ),
     "service-rollback-splits-pod": (Shape(pod=True), Deploy(), Deploy(), RollBackService()),
     "unplaceable-pod-stops-serving": (Shape(replicas=1, pod=True), Deploy(), Scale(4), Deploy("unplaceable")),
+    "renamed-pod-loses-its-sidecar": (
+        Shape(pod=True),
+        Deploy(),
+        Deploy("crashes", rename=True),
+        LoseNode(0),
+        RollBackStack(),
+    ),
     "new-service-is-not-monitored": (Shape(), Deploy("crashes late")),
     "waiting-service-stops-scheduled-job": (
         Shape(migration="job", schedule=True),

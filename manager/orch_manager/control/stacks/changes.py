@@ -94,6 +94,10 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
         before, after = _shortened(values)
         restarts = f"{path}.".startswith(replacing)
         changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts))
+    if "task.pod_version." in replacing and not any(change.restarts_tasks for change in changes):
+        changes.append(
+            FieldChange(path="tasks", old_value="running", new_value="replaced with their pods", restarts_tasks=True)
+        )
     return changes
 
 

@@ -34,6 +34,7 @@ from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.entrances import move_entrances
 from orch_manager.releases.judge import retry_if_unwell
 from orch_manager.releases.pauses import with_update_resumed
+from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.stack_versions import is_same_release, last_that_ran
 from orch_manager.state.owners import owner_by_name
@@ -137,7 +138,9 @@ class DeploymentPlanner:
         if not self._team:
             changes = [(write.spec, write.current) for write in writes]
             self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
-        for write in writes:
+        members = [Member(write.spec, write.current) for write in writes]
+        members += number_pods(self._reader, members, self._context().pruned)
+        for write in members:
             if self._is_done(write.spec, write.current) and not self._request.rollback.run_jobs:
                 self._restore_as_completed(write.spec, write.current)
             else:
@@ -299,6 +302,7 @@ class DeploymentPlanner:
             spec=spec,
             spec_version=1,
             revision=1,
+            rolls_with_pod=bool(partner_of(spec.task)),
             stack_id=self._result.stack_id,
             team=self._team,
         )

@@ -16,12 +16,14 @@ from orch_manager.control_loops.scheduler.filters import Requirements, explain, 
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.control_loops.scheduler.pods import place_pod
+from orch_manager.releases.pods import steered_service
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.network import features
+from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import current_run
 from orch_model.services.modes import Slot, is_job, slot_of
@@ -47,6 +49,17 @@ def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now
         if network := networks.get(attachment.target):
             task.networks.add(network_id=network.id, needs=features.required_features(network.spec))
     return task
+
+
+def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
+    """Gives a sharer the rollout and the canaries of its pod, so that the plan replaces as many of its tasks."""
+    owner = steered_service(reader, service)
+    if owner.id == service.id:
+        return service
+    view = copy_of(service)
+    for path in ("update_status", "spec.update", "spec.rollback", "spec.canary"):
+        effects.copy_field(owner, view, path)
+    return view
 
 
 class _Rollout:
@@ -203,7 +216,10 @@ class DryRun:
         self._networks, after = networks, PendingState(reader)
         for item in written:
             after.set(type(item), item.id, item)
-        pods = ([mate for mate in pod_services(after, services[key]) if not mate.pending_delete] for key in service_ids)
+        pods = (
+            [mate for mate in pod_services(after, services[key]) if not (mate.pending_delete or mate.is_retiring)]
+            for key in service_ids
+        )
         #: The services of each simulated service's pod, if it has one.
         self._pods = {mate.id: pod for pod in pods if len(pod) > 1 for mate in pod}
         #: The IDs of their present tasks, by service and slot.
@@ -212,7 +228,7 @@ class DryRun:
             self._old_ids[task.service_id, slot_of(task)].append(task.id)
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[service_id] for service_id in service_ids):
-            context = service_context(reader, service, nodes_by_id, now_ms)
+            context = service_context(reader, _at_pace_of_pod(after, service), nodes_by_id, now_ms)
             if service.pending_delete or service.is_skipped:
                 for task in context.tasks:
                     nodes.drop_task(task.id)

@@ -65,6 +65,7 @@ def declaration(reader: StoreReader, item: Part) -> Any:
         return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
     spec = copy_spec(item.spec)
     spec.task.force_update = 0  # a restart is not a new version
+    spec.task.pod_version = 0
     owner = pod_services(reader, item)[0].spec if partner_of(spec.task) else spec
     if owner.HasField("autoscale") and spec.mode.replicated.replicas:
         spec.mode.replicated.replicas = owner.autoscale.min_replicas  # nor is autoscaling

@@ -120,5 +120,7 @@ class ServiceContext:
     resting_done: int = 0
     #: How many of them have an unfinished task of a job.
     resting_active: int = 0
+    #: During the rollout of a pod's owner, the sharers' tasks of the new version, by slot.
+    sharer_tasks: Mapping[Slot, Sequence[Task]] = field(default_factory=dict)
     #: How many empty slots to fill at most. The next round fills more.
     most_created: int = sys.maxsize

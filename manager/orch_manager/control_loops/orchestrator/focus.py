@@ -27,7 +27,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone
 from orch_model.services.moves import is_moving
-from orch_model.services.pods import partner_of
+from orch_model.services.pods import is_pod_release, partner_of
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.verdict import has_lasted
@@ -43,6 +43,8 @@ def can_focus(service: Service) -> bool:
     """Returns whether a service's slots are independent of each other."""
     if is_waiting(service) or service.is_skipped or stable_version.changes_nodes(service):
         return False
+    if is_pod_release(service) and service.update_status.state in ROLLING:
+        return False  # a sharer can fail a slot whose own task is at rest
     return not (is_standalone(service) or is_scheduled(service) or partner_of(service.spec.task))
 
 

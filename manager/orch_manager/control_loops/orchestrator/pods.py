@@ -2,7 +2,9 @@
 
 - Each live task of the partner has one task of the sharer. That decides the sharer's slots, drains and node failures.
 - A sharer that fails is replaced on its own, beside the same partner, as its restart policy says.
-- A sharer that needs a new version or another node asks for a new pod. The owner's task is then replaced as in a drain.
+- It gets the revision that belongs with its partner's task. The owner's rollout replaces the pods.
+- Only new limits and constraints roll on their own. A task that cannot take them in place, or needs another node, asks
+  for a new pod. The owner's task is then replaced as in a drain.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetPlacement,
 )
 from orch_manager.control_loops.orchestrator.slots import Slots, replacement, start_ready_tasks, with_versions
+from orch_manager.releases.pods import revision_beside
 from orch_manager.state import task_states
 from orch_manager.state.pods import is_open
 from orch_manager.store.schema import copy_of
@@ -29,12 +32,13 @@ from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import PAUSED
 from orch_model.services.restart import decide_restart
+from orch_model.services.revisions import without_candidate
 from orch_proto.objects_pb2 import Task
 
 
 def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
     """Returns the actions that make a sharer follow `partners`, which are all the tasks of its partner."""
-    slots, decisions = Slots(context), Decisions()
+    slots, decisions = _own_slots(context), Decisions()
     name = partner_of(context.service.spec.task)
     live = {partner.id: partner for partner in partners if is_open(partner)}
     kept = {slot_of(partner) for partner in partners if partner.desired_state < task_states.REMOVE}
@@ -42,10 +46,28 @@ def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
         state = task_states.SHUTDOWN if slot_of(task) in kept else task_states.REMOVE
         if task.partner_task_id not in live and task.desired_state < state:
             decisions.actions.append(SetDesired(task, state, f"it follows its partner {name}"))
+    service, stable, latest = context.service, Decisions(), Decisions()
+    stable_slots = Slots(replace(context, service=without_candidate(service)))
     for partner in live.values():
-        _follow(slots, partner, decisions)
+        revision = revision_beside(partner, service)
+        if revision is service:
+            _follow(slots, partner, latest)
+        elif revision is not None:
+            _follow(stable_slots, partner, stable)
+    for part in (with_versions(slots, latest), stable.for_stable_revision()):
+        decisions.actions += part.actions
+        if part.wake_ms is not None:
+            decisions.wake_at(part.wake_ms)
     start_ready_tasks(slots, decisions, {item.task.id for item in decisions.actions if isinstance(item, SetDesired)})
-    return with_versions(slots, decisions)
+    return decisions
+
+
+def _own_slots(context: ServiceContext) -> Slots:
+    """Returns the slots of a sharer. A new pod gets its latest revision, unless its own rollout is paused."""
+    service = copy_of(context.service)
+    if service.rolls_with_pod or service.update_status.state not in PAUSED:
+        service.ClearField("update_status")
+    return Slots(replace(context, service=service))
 
 
 def _follow(slots: Slots, partner: Task, decisions: Decisions) -> None:
@@ -87,7 +109,8 @@ def decide_update(
 ) -> tuple[Decisions, rolling_update.SetUpdateState | None]:
     """Works like `rolling_update.decide`, but replaces pods. `owners` has the owner's task by each live task's ID."""
     context = replace(context, tasks=[_as_its_pod(task, owners.get(task.id)) for task in context.tasks])
-    decisions, change = rolling_update.decide(context)
+    has_rollout = not context.service.rolls_with_pod
+    decisions, change = rolling_update.decide(context) if has_rollout else (Decisions(), None)
     slots, name = Slots(context), context.service.spec.annotations.name
     due = {action.slot for action in decisions.actions if isinstance(action, Create)}
     decisions.actions = [action for action in decisions.actions if isinstance(action, SetLimits | SetPlacement)]
@@ -96,7 +119,7 @@ def decide_update(
         owner, node = owners[task.id], context.nodes.get(task.node_id)
         has_asked = owner.replaced_for == name
         # A paused or reverted update withdraws its request, so a start-first pod that has not come up is dropped.
-        is_updated = slots.is_outdated(task) and not is_paused and (has_asked or slot_of(task) in due)
+        is_updated = has_rollout and slots.is_outdated(task) and not is_paused and (has_asked or slot_of(task) in due)
         lacks_room = task.status.blocked_by_old_task or (has_asked and task.status.state == task_states.PENDING)
         is_misplaced = node is not None and task.slot and first_violated(constraints_of(task.spec), node)
         is_wanted = bool(is_updated or lacks_room or is_misplaced)

@@ -66,7 +66,7 @@ def _reconcile_replicated(turn: Turn) -> None:
         if not _change_tasks(turn, decide(turn.context())):
             return
     if not is_waiting(turn.service):
-        _advance_update(turn, *rolling_update.decide(turn.context()))
+        _advance_update(turn, *rolling_update.decide(sharers.with_sharer_tasks(turn.transaction, turn.context())))
 
 
 def _reconcile_global(turn: Turn) -> None:
@@ -76,6 +76,7 @@ def _reconcile_global(turn: Turn) -> None:
 
 def _reconcile_sharer(turn: Turn) -> None:
     sharers.follow_count(turn.transaction, turn.service)
+    sharers.follow_rollout(turn.transaction, turn.context())
     if _change_tasks(turn, sharers.decide(turn.transaction, turn.context())) and not is_waiting(turn.service):
         _advance_update(turn, *sharers.decide_update(turn.transaction, turn.context()))
 

@@ -28,7 +28,6 @@ from orch_model.services import effects, restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
-from orch_model.services.pods import keeps_partner, partner_of
 from orch_model.services.releases import (
     PAUSED,
     ROLLING,
@@ -53,6 +52,8 @@ class SetUpdateState:
     roll_back: bool = False
     canary: CanaryStage.ValueType | None = None
     unplaced_before: int = 0
+    #: With `roll_back`, what has failed.
+    failure: str = ""
 
 
 @dataclass(slots=True)
@@ -96,7 +97,8 @@ def _first_batch_end_ms(slots: Slots) -> int:
     if context.resting_done or has_canary(context.service):
         return 0
     new = (task for task in context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
-    return min((monitored_until_ms(task, context.service) for task in new), default=0)
+    pods = ([task, *filter(task_states.is_serving, context.sharer_tasks.get(slot_of(task), ()))] for task in new)
+    return min((max(monitored_until_ms(task, context.service) for task in pod) for pod in pods), default=0)
 
 
 def _unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
@@ -174,7 +176,8 @@ def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Pro
     if new and current and not (running or has_run_once):
         since_ms = max(_first_attempt_ms(context, new), context.leader_since_ms)
         is_overdue = not _waits_until(since_ms + progress_deadline_ms(config), context, decisions)
-    failures = [task for task in new if _failed_in_update(task, config, context.service)]
+    members = [*new, *context.sharer_tasks.get(slot, ())] if new else []
+    failures = [task for task in members if _failed_in_update(task, config, context.service)]
     if (is_overdue or failures) and slots.accepts_new_task(slot):
         progress.failed.append(slot)
         if failures and _waits_until(_delay_end_ms(slots, config, failures), context, decisions):
@@ -473,11 +476,12 @@ def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_ba
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
     # A spec that has run, for example one that is only restarted, is itself the last version that ran.
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and has_fallback(service):
-        if (partner := partner_of(service.previous.spec.task)) and not keeps_partner(service):
-            what += f"; a return to the pod of {partner} must be admitted, so roll back by hand"
-            return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None
         return SetUpdateState(
-            UpdateState.UPDATE_STATE_ROLLBACK_STARTED, f"rolled back: {what}", roll_back=True, canary=stage
+            UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
+            f"rolled back: {what}",
+            roll_back=True,
+            canary=stage,
+            failure=what,
         )
     return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")

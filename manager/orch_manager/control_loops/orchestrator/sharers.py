@@ -8,14 +8,19 @@ from dataclasses import replace
 from orch_manager.control_loops.orchestrator import pods
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
 from orch_manager.control_loops.orchestrator.rolling_update import SetUpdateState
+from orch_manager.releases.changes import with_new_spec
 from orch_manager.releases.dependencies import with_obstacle
+from orch_manager.releases.pods import rollout_members, with_rollout_of
 from orch_manager.state import task_states
-from orch_manager.state.pods import owner_task, partner_service
+from orch_manager.state.objects import copy_spec
+from orch_manager.state.pods import is_open, owner_task, partner_service
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import is_global
-from orch_model.services.pods import partner_of
+from orch_model.services.modes import Slot, is_global, slot_of
+from orch_model.services.pods import keeps_partner, partner_of, pod_version
+from orch_model.services.releases import ROLLING
+from orch_model.services.revisions import belongs_to, is_waiting
 from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 
 
@@ -27,29 +32,39 @@ class SharerIndex:
 
     def observe(self, old: Service | None, new: Service | None) -> None:
         """Notes a change to a service."""
-        if old and (partner := partner_of(old.spec.task)) in self._by_partner:
-            self._by_partner[partner].pop(old.id, None)
+        for partner in _partner_names(old) & self._by_partner.keys():
+            self._by_partner[partner].pop(old.id if old else "", None)
             if not self._by_partner[partner]:
                 del self._by_partner[partner]
-        if new and (partner := partner_of(new.spec.task)):
-            self._by_partner.setdefault(partner, {})[new.id] = new.spec.annotations.name
+        if new:
+            for partner in _partner_names(new):
+                self._by_partner.setdefault(partner, {})[new.id] = new.spec.annotations.name
 
     def behind(self, name: str) -> Iterator[str]:
         """Yields the IDs of the services that share a service's network, directly or through others."""
         names = [name]
         for each in names:
             for service_id, sharer in self._by_partner.get(each, {}).items():
-                if sharer != name:
+                if sharer not in names:
                     names.append(sharer)
                     yield service_id
 
 
+def _partner_names(service: Service | None) -> set[str]:
+    return {partner_of(service.spec.task), partner_of(service.previous.spec.task)} - {""} if service else set()
+
+
 def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
-    """Returns what a sharer waits for if its partner is gone."""
+    """Returns what a sharer waits for if its partner is gone, or has returned to a version without it."""
     name, partner = partner_of(service.spec.task), partner_service(reader, service.spec)
-    if not name or (partner is not None and not partner.pending_delete):
+    if not name:
         return None
-    message = f"waits for its partner {name}, which was removed: deploy both again, or remove this one"
+    if partner is None or partner.pending_delete:
+        message = f"waits for its partner {name}, which was removed: deploy both again, or remove this one"
+    elif pod_version(partner) != pod_version(service) and not service.is_retiring:
+        message = f"waits for its partner {name}, which was rolled back: deploy both again, or remove this one"
+    else:
+        return None
     return Wait(reason=WAIT_REASON_PARTNER, service=name, message=message)
 
 
@@ -58,6 +73,8 @@ def follow_count(transaction: Transaction, service: Service) -> None:
     edited, partner = copy_of(service), partner_service(transaction, service.spec)
     if missing := missing_partner(transaction, service):
         edited = with_obstacle(service, missing, transaction.now_unix_ms)
+        if service.rolls_with_pod:
+            edited.ClearField("update_status")
     elif partner is not None and is_global(partner) == is_global(service):
         edited.spec.mode.CopyFrom(partner.spec.mode)
         edited.idle_since_unix_ms = partner.idle_since_unix_ms
@@ -67,11 +84,44 @@ def follow_count(transaction: Transaction, service: Service) -> None:
         transaction.stage(edited)
 
 
+def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
+    """Shows the rollout of its pod on a sharer. If the sharer has been restarted, it restarts the pod first."""
+    service = context.service
+    owner = rollout_members(transaction, service)[0]
+    if owner.id == service.id or (is_waiting(service) and not is_waiting(owner)):
+        return
+    outdated = (task for task in context.tasks if task_states.should_run(task) and not belongs_to(task, service))
+    pod_owners = (owner_task(transaction, task) for task in outdated)
+    if any(task.service_id == owner.id and is_open(task) and belongs_to(task, owner) for task in pod_owners):
+        spec = copy_spec(owner.spec)
+        spec.task.force_update += 1
+        owner = with_new_spec(owner, spec, context.now_ms)
+        transaction.stage(owner)
+    edited = with_rollout_of(service, owner, context.now_ms)
+    if edited != service:
+        transaction.stage(edited)
+
+
+def with_sharer_tasks(reader: StoreReader, context: ServiceContext) -> ServiceContext:
+    """Adds what the rollout of a pod's owner needs to know about the other members."""
+    if context.service.update_status.state not in ROLLING:
+        return context
+    by_slot: dict[Slot, list[Task]] = {}
+    for sharer in rollout_members(reader, context.service)[1:]:
+        for task in reader.find(Task, service_id=sharer.id):
+            if belongs_to(task, sharer):
+                by_slot.setdefault(slot_of(task), []).append(task)
+    return replace(context, sharer_tasks=by_slot)
+
+
 def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
     """Calls `pods.decide` with the partner's tasks."""
     partner = partner_service(reader, context.service.spec)
     is_usable = partner is not None and is_global(partner) == is_global(context.service)
     tasks = reader.find(Task, service_id=partner.id) if partner and is_usable else ()
+    former = None if keeps_partner(context.service) else partner_service(reader, context.service.previous.spec)
+    if former is not None and former.is_retiring and former.team == context.service.team:
+        tasks = [*tasks, *reader.find(Task, service_id=former.id)]  # it serves until its successor has succeeded
     return pods.decide(context, tasks)
 
 

@@ -15,8 +15,9 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetMove,
 )
+from orch_manager.releases.pods import rollback_obstacle, rollout_members
 from orch_manager.releases.rollback import with_automatic_rollback
-from orch_manager.releases.slots import takes_volumes
+from orch_manager.releases.slots import is_lost, takes_volumes
 from orch_manager.releases.stack_outcomes import set_outcome
 from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
@@ -24,7 +25,7 @@ from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.services.modes import is_standalone
-from orch_model.services.revisions import is_waiting, without_candidate
+from orch_model.services.revisions import has_fallback, is_waiting, without_candidate
 from orch_model.services.runs import carry_over
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
 from orch_proto.types_pb2 import UpdateState
@@ -75,9 +76,11 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     if action.is_stable:
         service = without_candidate(service)
     elif takes_volumes(action.slot, service):
-        edited = transaction.edit(Service, service.id)
-        edited.previous.lost_slots.append(str(action.slot))
-        transaction.stage(edited)
+        for member in rollout_members(transaction, transaction.edit(Service, service.id)):
+            if has_fallback(member) and not is_lost(action.slot, member):
+                edited = copy_of(member)
+                edited.previous.lost_slots.append(str(action.slot))
+                transaction.stage(edited)
     task = task_states.new_task(service, action.slot, task_id=task_id, now_ms=transaction.now_unix_ms)
     task.desired_state = action.desired_state
     task.not_before_unix_ms = action.not_before_ms
@@ -136,7 +139,13 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
     """Records the new state of an update, and restores the previous spec if it rolls back."""
     current = transaction.get(Service, service.id)
     assert current is not None
+    members = rollout_members(transaction, current)
+    if change.roll_back and (obstacle := rollback_obstacle(members)):
+        message = f"update paused: {change.failure}; {obstacle}"
+        change = rolling_update.SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, message)
     if change.roll_back:
+        for sharer in filter(has_fallback, members[1:]):
+            transaction.stage(with_automatic_rollback(transaction, sharer, change.message, transaction.now_unix_ms))
         edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
         if not service.is_retiring and (stack := transaction.get(Stack, service.stack_id)):
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)

@@ -9,14 +9,15 @@ from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
+from orch_manager.releases.pods import revision_beside
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
-from orch_manager.state.pods import is_open, owner_task, pod_services, pod_tasks, sharers
+from orch_manager.state.pods import is_open, owner_task, pod_tasks, running_members
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
-from orch_model.services.revisions import is_waiting
+from orch_model.services.revisions import is_waiting, without_candidate
 from orch_model.services.runs import node_pin
 from orch_proto.objects_pb2 import Service, Task
 
@@ -86,7 +87,7 @@ def place_pod(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placemen
 def split_pods(reader: StoreReader, tasks: Sequence[Task]) -> tuple[list[Task], list[Task]]:
     """Splits pending tasks into those outside pods and those in pods. It adds the other pending tasks of each pod."""
     services = filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks}))
-    owners = {service.id for service in services if sharers(reader, service.spec)}
+    owners = {service.id for service in services if len(running_members(reader, service)) > 1}
     alone, members = [], dict[str, Task]()
     for task in tasks:
         if not partner_of(task.spec) and not (task.service_id in owners and is_open(task)):
@@ -111,16 +112,17 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
     service = reader.get(Service, owner.service_id)
     pod, missing = [owner], "" if service and is_open(owner) and not partner_of(owner.spec) else "its partner"
     live = {task.service_name: task for task in (owner, *others) if task_states.should_run(task)}
-    for sharer in pod_services(reader, service)[1:] if service else ():
+    members = {owner.service_name: owner}
+    for sharer in running_members(reader, service)[1:] if service else ():
         name = sharer.spec.annotations.name
-        if name in live:
-            pod.append(live[name])
-        elif not sharer.pending_delete:  # the node must suit a sharer that starts later too
-            pod.append(task_states.new_task(sharer, slot_of(owner), task_id=sharer.id, now_ms=now_ms))
-        is_held = (
-            sharer.pending_delete or is_waiting(sharer) or sharer.fault or partner_of(sharer.spec.task) not in live
-        )
-        if owner.id in pending and not is_held and (name not in live or live[name].id not in pending):
+        task = live.get(name) or _stand_in(sharer, members, now_ms)
+        if task is None:
+            continue
+        pod.append(task)
+        members[name] = task
+        waits = is_waiting(sharer) and task.spec.pod_version == sharer.spec.task.pod_version
+        is_held = sharer.pending_delete or waits or sharer.fault or partner_of(task.spec) not in live
+        if owner.id in pending and not is_held and task.id not in pending:
             missing = name
     if not missing and owner.status.state >= task_states.ASSIGNED:
         return [_join(task, pod, nodes, now_ms) for task in pending.values()]
@@ -133,6 +135,15 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
     if not placements[0].node_id and _fits_without_old_pod(reader, pod, nodes, now_ms):
         placements = [replace(item, awaits_stop=True, blocked_by_old_task=item.task is owner) for item in placements]
     return [placement for placement in placements if placement.task.id in pending]
+
+
+def _stand_in(sharer: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
+    """Returns the task that a sharer will get in a pod, if any. The node must suit one that starts later too."""
+    partner = members.get(partner_of(sharer.spec.task)) or members.get(partner_of(sharer.previous.spec.task))
+    if partner is None or sharer.pending_delete or (revision := revision_beside(partner, sharer)) is None:
+        return None
+    service = sharer if revision is sharer else without_candidate(sharer)
+    return task_states.new_task(service, slot_of(partner), task_id=sharer.id, now_ms=now_ms)
 
 
 def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:

@@ -1,0 +1,152 @@
+"""Makes one release out of the changes to the members of a pod. See docs/decisions/0089-pods.md.
+
+The revisions that run together have the same `TaskSpec.pod_version`. When one member needs new tasks, all get another
+number. So they all have a candidate, and a stable revision to return to, by the rules for a single service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
+
+from orch_manager.releases.rollback import rollback_spec
+from orch_manager.state import task_states
+from orch_manager.state.objects import copy_spec
+from orch_manager.state.pods import pod_services, sharers
+from orch_manager.state.queries import name_of
+from orch_manager.store.tables import StoreReader
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services import effects
+from orch_model.services.constraints import constraints_of, first_violated
+from orch_model.services.modes import is_global
+from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, partners_of, pod_version
+from orch_model.services.revisions import has_fallback
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import FAILURE_ACTION_CONTINUE
+from orch_rpc.errors import FailedPrecondition
+
+
+class Member(NamedTuple):
+    """A member of a pod during a write."""
+
+    #: The spec to store, which is edited in place.
+    spec: ServiceSpec
+    #: The stored service, or None if it is new.
+    current: Service | None
+
+
+def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collection[str] = ()) -> list[Member]:
+    """Sets the pod version in the admitted specs of one stack. Returns the other members that change with them."""
+    members = {write.spec.annotations.name: write for write in writes}
+    unwritten: dict[str, Service] = {}
+    for write in writes:
+        for mate in _mates(reader, write):
+            if name_of(mate) not in members and name_of(mate) not in pruned:
+                unwritten[name_of(mate)] = mate
+    members |= {name: Member(copy_spec(mate.spec), mate) for name, mate in unwritten.items()}
+    for pod in _pods(members):
+        if len(pod) > 1 or sharers(reader, pod[0].spec):  # a sharer that leaves stays beside the old tasks
+            number = _version_for(reader, pod)
+            owner = pod[0].spec
+            if owner.annotations.name not in unwritten or owner.task.pod_version != number:
+                _adopt_update_settings(pod)
+            for member in pod:
+                member.spec.task.pod_version = number
+    return [members[name] for name, mate in unwritten.items() if members[name].spec != mate.spec]
+
+
+def join_pod(reader: StoreReader, new: Service) -> None:
+    """Puts a service that is created on its own into the latest version of its pod, if it has one."""
+    mates = [mate for mate in pod_services(reader, new) if mate.id != new.id]
+    new.spec.task.pod_version = pod_version(mates[0]) if mates else 0
+    new.rolls_with_pod = bool(partner_of(new.spec.task))
+
+
+def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
+    """Yields the services in the pod of a write, except a sharer that came with a candidate which is given up."""
+    for mate in pod_services(reader, Service(spec=write.spec)):
+        is_unproven = partner_of(mate.spec.task) and not mate.HasField("stable_revision")
+        is_given_up = write.current and is_unproven and pod_version(mate) > write.spec.task.pod_version
+        if not (mate.pending_delete or mate.is_retiring or is_given_up):
+            yield mate
+
+
+def _pods(members: dict[str, Member]) -> Iterator[list[Member]]:
+    """Groups members by pod, with the owner first."""
+    specs = {name: member.spec for name, member in members.items()}
+    pods = {name: [member] for name, member in members.items() if not partner_of(member.spec.task)}
+    for member in members.values():
+        partners = partners_of(member.spec, specs)
+        if partners and partners[-1] in pods:
+            pods[partners[-1]].append(member)
+    yield from pods.values()
+
+
+def _adopt_update_settings(pod: Sequence[Member]) -> None:
+    """Gives the owner the settings that only a sharer has. Only the owner lets pods overlap, or tolerates failures."""
+    owner = pod[0].spec
+    for sharer in sorted((member.spec for member in pod[1:]), key=lambda spec: spec.annotations.name):
+        for own, offered in ((owner.update, sharer.update), (owner.rollback, sharer.rollback)):
+            taken = {"order", "max_failure_ratio", *(field.name for field, _ in own.ListFields())}
+            if offered.failure_action == FAILURE_ACTION_CONTINUE:
+                taken.add("failure_action")
+            for field, value in offered.ListFields():
+                if field.name not in taken:
+                    setattr(own, field.name, value)
+
+
+def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
+    """Returns the present or the previous pod version if it has these programs, and otherwise a new one."""
+    stored = [(spec, current) for spec, current in pod if current is not None]
+    if not stored:
+        return 0
+    first = stored[0][1]
+    has_candidate = has_fallback(first) and is_pod_release(first)
+    must_move = any(_must_move(reader, spec, current) for spec, current in stored)
+    for number in (pod_version(first), pod_version(first.previous)):
+        # New limits or constraints need no new pods, but they are part of a candidate that is under way.
+        may_adjust = number == pod_version(first) and not (has_candidate or must_move)
+        if all(_is_in_version(spec, current, number, may_adjust=may_adjust) for spec, current in stored):
+            return number
+    services = [current for _, current in stored]
+    return 1 + max(max(each.highest_spec_version, pod_version(each), pod_version(each.previous)) for each in services)
+
+
+def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool:
+    """Returns whether the new constraints of a sharer exclude a node that one of its pods has."""
+    constraints = constraints_of(spec.task)
+    if not partner_of(spec.task) or is_global(service) or constraints == constraints_of(service.spec.task):
+        return False
+    live = filter(task_states.should_run, reader.find(Task, service_id=service.id))
+    nodes = filter(None, (reader.get(Node, task.node_id) for task in live))
+    return any(first_violated(constraints, node) for node in nodes)
+
+
+def _is_in_version(spec: ServiceSpec, service: Service, number: int, *, may_adjust: bool) -> bool:
+    old = service.spec if pod_version(service) == number else service.previous.spec
+    new = copy_spec(spec)
+    new.task.pod_version, new.task.force_update = number, old.task.force_update
+    return not effects.replaces_tasks(old, new) if may_adjust else effects.is_same_program(old, new)
+
+
+def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list[Member]:
+    """Returns the other members that return with a service which is rolled back by hand.
+
+    Raises:
+        FailedPrecondition: one of them no longer has the revision that ran beside the restored one.
+    """
+    if not is_pod_release(service) or not keeps_partner(service):
+        return []
+    restored = []
+    for mate in pod_services(reader, service):
+        is_leaving = mate.pending_delete or mate.is_retiring
+        if mate.id == service.id or is_leaving or not mate.HasField("previous"):
+            continue
+        if keeps_partner(mate) and pod_version(mate.previous) != pod_version(service.previous):
+            stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)
+            reason = f"{name_of(mate)}, which is in its pod, has changed since"
+            advice = f"roll back its stack: orch stack rollback {stack}" if stack else "update it instead"
+            raise FailedPrecondition(what, reason, advice)
+        restored.append(Member(rollback_spec(mate, f"{what} with {name_of(mate)}", force=True), mate))
+    return restored

@@ -1,0 +1,106 @@
+"""A pod has one rollout, which is its owner's. `pod_versions` makes its candidate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from orch_manager.releases.dependencies import Readiness, ServiceLookup, obstacle
+from orch_manager.state.pods import pod_services
+from orch_manager.state.queries import name_of
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, pod_version
+from orch_model.services.releases import UNFINISHED
+from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
+from orch_model.services.verdict import start_trial
+from orch_proto.objects_pb2 import Service, Task, Wait
+
+
+def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
+    """Returns the services that share a rollout with this one. The first has it, and the others show a copy."""
+    owner, *sharers = pod_services(reader, service)
+    if not sharers or owner.pending_delete or partner_of(owner.spec.task):
+        return [service]
+    members = [owner]
+    for sharer in sharers:
+        is_leaving = sharer.pending_delete or sharer.is_retiring
+        if sharer.rolls_with_pod and pod_version(sharer) == pod_version(owner) and not is_leaving:
+            members.append(sharer)
+    return members if any(member.id == service.id for member in members) else [service]
+
+
+def steered_service(reader: StoreReader, service: Service) -> Service:
+    """Returns the service on which a pause, a resumption or a promotion of this one acts."""
+    return rollout_members(reader, service)[0]
+
+
+def revision_beside(partner: Task, sharer: Service) -> AnyRevision | None:
+    """Returns the revision of a sharer that belongs with a task of its partner, or None if it has none."""
+    revisions: tuple[AnyRevision, ...] = (sharer, sharer.previous)
+    for revision in revisions:
+        task = revision.spec.task
+        if partner_of(task) == partner.service_name and task.pod_version == partner.spec.pod_version:
+            return revision
+    # The pods of a replaced candidate serve until their successors do. A sharer that came later was never in them.
+    if keeps_partner(sharer) and has_fallback(sharer) and not sharer.is_retiring:
+        return sharer.previous
+    return None
+
+
+def with_rollout_of(sharer: Service, owner: Service, now_ms: int) -> Service:
+    """Returns a copy of a sharer that shows the rollout of its pod."""
+    edited, old, new = copy_of(sharer), sharer.update_status, owner.update_status
+    if old.state not in UNFINISHED and new.state not in UNFINISHED:
+        return edited
+    if new.state in UNFINISHED and old.started_at_unix_ms != new.started_at_unix_ms:
+        start_trial(edited, now_ms)
+    edited.ClearField("update_status")
+    if new.state:
+        edited.update_status.CopyFrom(new)
+    return edited
+
+
+def rollback_obstacle(members: Sequence[Service]) -> str:
+    """Returns why the services of a rollout cannot be rolled back without a user, or an empty string."""
+    for member in members:
+        partner = partner_of(member.previous.spec.task)
+        if partner and not keeps_partner(member) and has_fallback(member):
+            return f"a return to the pod of {partner} must be admitted, so roll back by hand"
+        if is_pod_release(members[0]) and is_pod_release(member) and keeps_partner(member):
+            was_in_stable_pod = pod_version(member.previous) == pod_version(members[0].previous)
+            if was_in_stable_pod and not has_fallback(member):
+                return f"the previous version of {name_of(member)} never ran"
+    return ""
+
+
+def waiting_together(reader: StoreReader, service: Service) -> list[Service]:
+    """Returns the services whose wait ends with this one's. A new sharer waits alone, and joins its pods later."""
+    owner, *sharers = rollout_members(reader, service)
+    members = [owner, *(sharer for sharer in sharers if is_waiting(sharer) and sharer.HasField("previous"))]
+    is_together = is_waiting(owner) and any(member.id == service.id for member in members)
+    return members if is_together else [service]
+
+
+def pod_obstacle(reader: StoreReader, members: Sequence[Service], find: ServiceLookup) -> Wait | None:
+    """Works like `obstacle`, for services that are `waiting_together`."""
+    names = set(map(name_of, members))
+
+    def find_outside(name: str) -> tuple[Service, Readiness] | None:
+        found = None if name in names else find(name)
+        if found is None or not is_waiting(found[0]) or len(waiting_together(reader, found[0])) == 1:
+            return found
+        # A migration may need one member and be needed by another. It then runs against the stable pods.
+        return found if names.isdisjoint(_awaited_names(reader, found[0])) else None
+
+    return next(filter(None, (obstacle(member, find_outside) for member in members)), None)
+
+
+def _awaited_names(reader: StoreReader, service: Service) -> Iterator[str]:
+    """Yields the names of the services that a waiting service needs, directly or through others that wait."""
+    queue, seen = [service], set[str]()
+    for each in queue:
+        names = {item.service for member in waiting_together(reader, each) for item in member.spec.depends_on}
+        for name in names - seen:
+            seen.add(name)
+            queue += filter(is_waiting, reader.find(Service, name=name))
+            yield name

@@ -1,0 +1,180 @@
+"""A pod has one rollout, whichever member changes or fails."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+import orch
+from simulation.client_rig import virtual_clocks  # noqa: F401
+from simulation.releases.operations import TIMEOUT_S, Operation
+from simulation.releases.stacks import Shape
+from simulation.releases.world import World
+from simulation.virtual_time import run
+
+pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
+Entry = dict[str, Any]
+CHECKED = {"healthcheck": {"test": ["CMD", "true"]}}
+CANARY = {"x-orch": {"canary": {"replicas": 1}}}
+
+
+def entry(role: str, release: int, program: str) -> Entry:
+    return {"image": "box:1", "environment": {"ROLE": role, "RELEASE": release, "PROGRAM": program, "PORT": 80}}
+
+
+def web(release: int, program: str = "good", *, action: str = "pause", **deploy: object) -> Entry:
+    config = {"order": "start-first", "monitor": "10s", "failure_action": action}
+    settings = {"update_config": config, **(deploy or {"replicas": 3})}
+    return entry("site", release, program) | {"deploy": settings} | CHECKED
+
+
+def side(release: int, program: str = "good") -> Entry:
+    return entry("sidecar", release, program) | {"network_mode": "service:web"}
+
+
+class Pods(World):
+    async def release(self, **services: Entry) -> str:
+        stack = orch.load_stack(io.BytesIO(json.dumps({"services": services}).encode()), name="shop")
+        deployment = await self.api.stacks.deploy(stack, prune=True)
+        return await self._status(self.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))
+
+    async def command(self, verb: str, name: str, *arguments: object) -> str:
+        written = await getattr(self.api.services, verb)(f"shop_{name}", *arguments)
+        updates = self.api.services.wait(written.value, timeout_s=TIMEOUT_S, rolling_back=verb == "rollback")
+        return await self._status(updates)
+
+    async def _status(self, updates: Any) -> str:
+        result = await Operation().wait(updates)
+        await self.settle()
+        return result.status
+
+    @property
+    def pods(self) -> list[str]:
+        """For each pod, the releases of the site and of its sidecars."""
+        running = sorted(self.processes.values(), key=lambda each: (each.role != "site", each.service))
+        sites = (each.task_id for each in running if each.role == "site")
+        return sorted("".join(str(p.release) for p in running if key in (p.task_id, p.partner_id)) for key in sites)
+
+
+def simulated(scenario: Callable[[Pods], Awaitable[None]]) -> Callable[[], None]:
+    async def main() -> None:
+        world = Pods(Shape())
+        await world.start()
+        try:
+            await scenario(world)
+        finally:
+            await world.finish()
+
+    return lambda: run(main())
+
+
+@simulated
+async def test_a_sidecar_alone_stops_at_the_canary(world: Pods) -> None:
+    """Scaling, healing and a second deploy keep the pairs, and a command on the sidecar steers the pod."""
+    await world.release(web=web(1) | CANARY, side=side(1))
+    assert await world.release(web=web(1) | CANARY, side=side(2)) == "canary"
+    await world.command("scale", "web", 4)
+    world.nodes[1].lose_power()
+    await asyncio.sleep(60)
+    assert world.pods == ["11", "11", "11", "12"]
+    assert await world.release(web=web(3) | CANARY, side=side(2)) == "canary"
+    assert world.pods == ["11", "11", "32"]
+    await world.api.services.pause("shop_side")
+    assert (await world.api.services.get("shop_web")).update_status.paused_by
+    assert await world.command("resume", "side") == "canary"
+    assert await world.command("promote", "side") == "done"
+    assert world.pods == ["32"] * 3
+    assert await world.command("rollback", "side") == "done"
+    assert world.pods == ["11"] * 3
+
+
+@simulated
+async def test_the_old_file_withdraws_an_additional_canary(world: Pods) -> None:
+    """The stable pod never restarts."""
+    site = web(1, replicas=1) | CANARY
+    await world.release(web=site, side=side(1))
+    before = set(world.processes)
+    assert await world.release(web=site, side=side(2)) == "canary"
+    assert world.pods == ["11", "12"]
+    assert await world.release(web=site, side=side(1)) == "done"
+    assert set(world.processes) == before
+
+
+@simulated
+async def test_a_rollback_undoes_only_the_last_release(world: Pods) -> None:
+    """The sidecar keeps its earlier change, also in a global pod."""
+    for site, sidecar in ((1, 1), (1, 2), (3, 2)):
+        assert await world.release(web=web(site, mode="global"), side=side(sidecar)) == "done"
+    assert await world.command("rollback", "side") == "done"
+    assert world.pods == ["12"] * 3
+
+
+@simulated
+async def test_a_late_crash_of_the_sidecar_rolls_back_the_pod(world: Pods) -> None:
+    """It costs one pod, although the owner is healthy."""
+    await world.release(web=web(1, action="rollback"), side=side(1))
+    before = set(world.processes)
+    assert await world.release(web=web(2, action="rollback"), side=side(2, "crashes late")) == "failed"
+    assert world.pods == ["11"] * 3
+    assert len(before & set(world.processes)) == 4
+
+
+@simulated
+async def test_no_member_becomes_stable_alone(world: Pods) -> None:
+    """After two broken sidecars that the rollout has passed over, a rollback finds the pod that worked."""
+    await world.release(web=web(1), side=side(1))
+    for release in (2, 3):
+        assert await world.release(web=web(release, action="continue"), side=side(release, "crashes late")) == "failed"
+    assert await world.command("rollback", "web") == "done"
+    assert world.pods == ["11"] * 3
+
+
+@simulated
+async def test_a_failing_release_neither_adds_nor_removes_a_sidecar(world: Pods) -> None:
+    """The stable pods stay as they are, until a release succeeds."""
+    await world.release(web=web(1), side=side(1))
+    before = set(world.processes)
+    assert await world.release(web=web(2, action="rollback"), other=side(2, "crashes") | CHECKED) == "failed"
+    assert set(world.processes) == before
+    assert await world.release(web=web(2), other=side(3)) == "done"
+    assert world.pods == ["23"] * 3
+
+
+@simulated
+async def test_the_pod_waits_for_what_any_member_needs(world: Pods) -> None:
+    """Dependencies between members, and a migration that needs the pod, cause no deadlock."""
+    job = {"deploy": {"mode": "replicated-job", "restart_policy": {"condition": "none"}}, "depends_on": ["web"]}
+    needs = {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
+    steps = ((1, "completes", "done", "111"), (2, "fails", "failed", "111"), (3, "completes", "done", "333"))
+    for release, program, status, pod in steps:
+        sidecars = {"side": side(release) | needs, "other": side(release) | {"depends_on": ["side"]}}
+        migration = entry("migration", release, program) | job
+        assert await world.release(web=web(release), migrate=migration, **sidecars) == status
+        assert world.pods == [pod] * 3
+
+
+@simulated
+async def test_a_restart_of_a_sidecar_replaces_the_pods(world: Pods) -> None:
+    """It does not stop at the canary."""
+    await world.release(web=web(1) | CANARY, side=side(1))
+    before = set(world.processes)
+    assert await world.command("restart", "side") == "done"
+    assert before.isdisjoint(world.processes)
+    assert world.pods == ["11"] * 3
+
+
+@simulated
+async def test_a_new_constraint_of_a_sidecar_costs_no_pod(world: Pods) -> None:
+    """One that all nodes meet applies in place, and one that none meets fails the rollout."""
+    await world.release(web=web(1), side=side(1))
+    staying = set(world.processes)
+    for constraint, status in (("node.hostname != node9", "done"), ("node.labels.disk == ssd", "failed")):
+        sidecar = side(1) | {"deploy": {"placement": {"constraints": [constraint]}}}
+        assert await world.release(web=web(1), side=sidecar) == status
+        assert world.pods == ["11"] * 3
+        assert staying <= set(world.processes)
