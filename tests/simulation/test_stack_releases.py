@@ -180,3 +180,25 @@ def test_a_refused_atomic_rollback_is_reported() -> None:
             assert any("refused" in each.summary for each in await client(cluster).cluster.status("shop"))
 
     run(scenario())
+
+
+@pytest.mark.parametrize("quota", [3, 1])
+def test_an_atomic_rename_stays_within_its_quota(quota: int) -> None:
+    """The old service stops first to make room, and returns only if the team may still have it."""
+
+    async def scenario() -> None:
+        async with deployed() as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.set_team(tasks=3)
+            await cluster.deploy(shop())
+            spec = renamed(shop(BROKEN + "mode {replicated {replicas: 1}}"))
+            request = ApplyStackRequest(spec=spec, prune=True, atomic_timeout_ms=10_000)
+            assert any(
+                "quota" in each.remark for each in (await cluster.manager.control._stacks.apply(request)).changes
+            )
+            await cluster.set_team(tasks=quota)
+            await asyncio.sleep(25)
+            assert names(cluster) == {"shop_web" if quota == 3 else "shop_site"}
+            assert ("quota" in cluster.store.all(Stack)[0].current.atomic.refusal) == (quota == 1)
+
+    run(scenario())
