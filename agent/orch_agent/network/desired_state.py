@@ -11,8 +11,8 @@ from itertools import islice
 from orch_agent.assignments import EndpointRow
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
+from orch_model.ingress.entrances import port_name
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
-from orch_model.services.entrances import port_name
 from orch_model.templates.placeholders import docker_id, full_hostname, short_id
 from orch_network import limits, protocol
 from orch_network.fields import is_name

@@ -11,9 +11,9 @@ from orch._connection.connection import Connection
 from orch._connection.notices import Notice
 from orch._convergence.wait import NotConvergedError, Outcome, Progress, last_progress
 from orch._objects import Objects
+from orch_model.ingress.entrances import held_ports
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.published_ports import ClusterPorts
-from orch_model.services.entrances import held_ports
 from orch_proto import defaults
 from orch_proto.control_pb2 import GetRequest, ObjectChange
 from orch_proto.objects_pb2 import Service

@@ -6,8 +6,8 @@ import hashlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from orch_model.ingress.entrances import held_routes, served_routes
 from orch_model.ingress.syntax import route_name
-from orch_model.services.entrances import held_routes, served_routes
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, Service
 from orch_proto.types_pb2 import Route
 

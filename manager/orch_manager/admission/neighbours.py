@@ -16,9 +16,9 @@ from orch_model.access.image_scope import image_owner
 from orch_model.access.privileges import paths_overlap
 from orch_model.access.risks import source_directory
 from orch_model.images.image_mounts import all_images
+from orch_model.ingress.entrances import held_ports, numbered_ports
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
-from orch_model.services.entrances import held_ports, numbered_ports
 from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service

@@ -10,9 +10,9 @@ from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.containers import is_stopped_container, taken_ports
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.entrances import held_routes, port_name, ports_among
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
-from orch_model.services.entrances import held_routes, port_name, ports_among
 from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse

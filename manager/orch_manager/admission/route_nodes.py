@@ -19,9 +19,9 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.entrances import ports_among, routes_among
 from orch_model.ingress.syntax import route_name
 from orch_model.services.constraints import constraints_of, first_violated
-from orch_model.services.entrances import ports_among, routes_among
 from orch_model.services.modes import mention
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Node, Service

@@ -9,10 +9,10 @@ from orch_manager.admission.route_nodes import check_route_nodes
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.entrances import held_routes, routes_among
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.effects import needs_new_tasks
-from orch_model.services.entrances import held_routes, routes_among
 from orch_model.services.modes import most_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED as SUCCEEDED

@@ -12,7 +12,7 @@ from orch_manager.state.objects import missing_references, used_ids
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.services.entrances import routes_among
+from orch_model.ingress.entrances import routes_among
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import has_candidate
 from orch_model.services.revisions import has_fallback, is_waiting

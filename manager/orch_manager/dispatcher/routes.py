@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.entrances import holds_route_to_tasks
 from orch_model.network.features import DIRECT_DRIVERS
-from orch_model.services.entrances import holds_route_to_tasks
 from orch_proto.objects_pb2 import Network, Service
 
 

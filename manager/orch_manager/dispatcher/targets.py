@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable
 
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.entrances import numbered_ports, port_name, ports_among, routes_among
 from orch_model.ingress.syntax import route_name
-from orch_model.services.entrances import numbered_ports, port_name, ports_among, routes_among
 from orch_model.services.modes import is_job, is_standalone
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Service, Task

@@ -19,10 +19,10 @@ from orch_manager.state.routes import note_last_route
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.ingress.entrances import numbered_ports, ports_among, served_ports, served_routes
 from orch_model.ingress.syntax import route_name
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
 from orch_model.services.canary import has_canary
-from orch_model.services.entrances import numbered_ports, ports_among, served_ports, served_routes
 from orch_model.services.modes import desired_tasks, is_standalone
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting

@@ -21,9 +21,9 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
+from orch_model.ingress.entrances import served_routes
 from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import has_canary
-from orch_model.services.entrances import served_routes
 from orch_model.services.modes import monitor_ms
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
 from orch_model.services.revisions import has_fallback

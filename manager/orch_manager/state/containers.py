@@ -10,8 +10,8 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.devices import claim
+from orch_model.ingress.entrances import held_ports, ports_among
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
-from orch_model.services.entrances import held_ports, ports_among
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig

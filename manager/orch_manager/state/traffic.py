@@ -13,7 +13,7 @@ from orch_manager.state.answers import AnswerHistory
 from orch_manager.state.cpu_usage import CpuTable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
-from orch_model.services.entrances import held_routes
+from orch_model.ingress.entrances import held_routes
 from orch_model.services.releases import compared_versions, has_candidate
 from orch_proto import defaults
 from orch_proto.control_pb2 import RouteTraffic, Traffic

@@ -17,8 +17,8 @@ from orch_manager.state.volume_copies import CURRENT, local_volumes, stays_with_
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.ingress.entrances import ports_among, routes_among
 from orch_model.services.constraints import first_violated
-from orch_model.services.entrances import ports_among, routes_among
 from orch_model.services.modes import is_global, is_standalone
 from orch_model.services.releases import active_specs
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task, Volume, VolumeCopy

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 
+from orch_model.ingress.entrances import port_kind
 from orch_model.network.published_ports import ClusterPorts, host_port_of, protocol_name
-from orch_model.services.entrances import port_kind
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 

@@ -14,9 +14,9 @@ from orch_manager.state.volume_copies import predecessors_after_loss, without_se
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.ingress.entrances import routes_among
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
-from orch_model.services.entrances import routes_among
 from orch_model.services.releases import active_specs
 from orch_proto.objects_pb2 import Config, Login, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
 
