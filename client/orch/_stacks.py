@@ -46,6 +46,7 @@ from orch_model.builds.spec import Build
 from orch_model.limits import stack_size_problems
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
+    CHANGE_KIND_CREATE,
     CHANGE_KIND_NONE,
     CHANGE_KIND_REMOVE,
     CHANGE_KIND_UPDATE,
@@ -338,6 +339,12 @@ class Stacks(Objects[Stack]):
             change.id = service.id if service else ""
             if service and service.is_skipped:
                 change.change, change.remark = CHANGE_KIND_UPDATE, "not run again"
+            elif (
+                service
+                and change.change == CHANGE_KIND_CREATE
+                and service.meta.created_at_unix_ms < deployment.started_at_unix_ms
+            ):
+                change.change, change.remark = CHANGE_KIND_UPDATE, "no longer retiring"
         warnings = tuple(atomic_of(stack, deployment.version).warnings)
         return replace(latest_deployment(stack), changes=changes, warnings=warnings)
 

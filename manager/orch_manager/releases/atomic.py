@@ -34,6 +34,12 @@ def only_awaits_promotion(services: Iterable[Service]) -> bool:
     return objects.RELEASE_OUTCOME_CANARY in outcomes and objects.RELEASE_OUTCOME_IN_PROGRESS not in outcomes
 
 
+def removes_service(stack: Stack, name: str) -> bool:
+    """Returns whether the rollback of a stack's atomic release removes a service."""
+    fallback = (version for version in stack.history if version.number == stack.current.atomic.fallback_version)
+    return all(spec.annotations.name != name for version in fallback for spec in version.spec.services)
+
+
 def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
     """Describes why a release is given up. Its rollback soon removes the evidence."""
     since_ms = stack.current.deployed_at_unix_ms

@@ -8,7 +8,7 @@ from typing import Final
 from orch_manager.clock import Clock
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.errors import translate_errors
-from orch_manager.releases.atomic import failure_of, is_open, is_overdue
+from orch_manager.releases.atomic import failure_of, is_open, is_overdue, removes_service
 from orch_manager.releases.stack_versions import UNSUCCESSFUL
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
@@ -29,6 +29,8 @@ _log = loggers.get("control")
 _METHOD: Final = "Control/ApplyStack"
 _CHECK_S: Final = 0.5
 _RETRY_S: Final = 5
+#: How long a waiting client gets to read the output of a failed task that the rollback deletes.
+_LAST_OUTPUT_S: Final = 3
 #: How long the nodes get to report their tasks and images to a new leader.
 _RECONNECT_S: Final = 30
 
@@ -79,6 +81,8 @@ class AtomicRollbacks:
             failure = failure_of(self._store, stack)
             failure.at_unix_ms = now_ms
             await self._note(stack, AtomicRelease(failure=failure))
+            if failure.task_id and removes_service(stack, failure.service):
+                await asyncio.sleep(_LAST_OUTPUT_S)
         else:
             await asyncio.sleep(_CHECK_S)
 
