@@ -8,7 +8,9 @@ from contextlib import suppress
 
 import pytest
 
+from orch_manager.releases.changes import with_new_spec
 from orch_manager.state import task_states
+from orch_manager.state.objects import copy_spec
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import desired_tasks
 from orch_proto import control_pb2 as control
@@ -144,6 +146,27 @@ async def test_new_limits_of_a_sharer_replace_no_pod(cluster: PodCluster) -> Non
     await cluster.deploy(LOCAL, stack(vpn, app))
     await asyncio.sleep(2)
     assert [(task.id, task.spec.resources.limits.nano_cpus) for task in cluster.live("app")] == [(before, 10**8)]
+
+
+@simulated
+async def test_a_sharer_finishes_an_update_of_its_own(cluster: PodCluster) -> None:
+    """0.1.0 began such updates. Each pod is replaced once."""
+    vpn = member("vpn")
+    vpn.update.order = types.UPDATE_ORDER_START_FIRST
+    await cluster.settle(vpn, member("app", "vpn"))
+
+    def write(transaction: Transaction) -> None:
+        (app,) = transaction.find(Service, name="shop_app")
+        spec = copy_spec(app.spec)
+        spec.task.container.env.append("V=2")
+        edited = with_new_spec(app, spec, transaction.now_unix_ms)
+        edited.rolls_with_pod = False
+        transaction.update(edited)
+
+    await cluster.store.update(write, reason="test")
+    await asyncio.sleep(5)
+    assert [task.spec_version for task in cluster.live("app")] == [2, 2]
+    assert len(cluster.store.all(Task)) == 8
 
 
 @simulated
