@@ -8,15 +8,11 @@ from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard,
 from orch_model.network.features import HOST, NONE
 from orch_model.services.autoscale import autoscale_problem
 from orch_model.services.canary import exclusive_volume
+from orch_model.services.modes import routes_to_tasks
 from orch_model.services.port_checks import port_check_problem
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Route
-
-
-def routes_to_tasks(spec: ServiceSpec) -> bool:
-    """Returns whether a service has a route that is not a redirect."""
-    return any(not route.redirect for route in spec.endpoint.routes)
 
 
 def invalid_route_reason(route: Route) -> str:

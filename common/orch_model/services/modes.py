@@ -88,3 +88,8 @@ def mention(spec: ServiceSpec) -> str:
 def is_current_run(task: Task, container: Service) -> bool:
     """Returns whether a task belongs to the latest start of a standalone container."""
     return task.spec.force_update == container.spec.task.force_update
+
+
+def routes_to_tasks(spec: ServiceSpec) -> bool:
+    """Returns whether a service has a route that is not a redirect."""
+    return any(not route.redirect for route in spec.endpoint.routes)

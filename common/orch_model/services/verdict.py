@@ -13,7 +13,6 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Final
 
-from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import (
@@ -24,6 +23,7 @@ from orch_model.services.modes import (
     is_scheduled,
     monitor_ms,
     progress_deadline_ms,
+    routes_to_tasks,
     slot_of,
 )
 from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests, has_candidate

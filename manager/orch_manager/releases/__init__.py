@@ -3,6 +3,9 @@
 - `changes` takes a new spec, and `revisions` decides which revision is stable and which is the candidate.
 - `dependencies` holds a candidate back, and `slots` says which revision each slot gets meanwhile and afterwards.
 - `pauses`, `promotion` and `rollback` steer a rollout.
+- `pods` and `pod_versions` give a pod one rollout.
+- `entrances` keeps and moves routes and ports, and `retirement` removes pruned services last.
+- `stack_versions`, `completed_work` and `atomic` decide what the rollback of a stack restores, skips, and when.
 - `judge`, `requests` and `stack_outcomes` store the verdict.
 - `stack_versions` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
 - `retirement` removes pruned services last.

@@ -22,9 +22,8 @@ from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.ingress.entrances import served_routes
-from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import monitor_ms
+from orch_model.services.modes import monitor_ms, routes_to_tasks
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
 from orch_model.services.revisions import has_fallback
 from orch_model.services.verdict import is_judged_by_requests

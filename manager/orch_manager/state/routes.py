@@ -8,8 +8,8 @@ from typing import NamedTuple
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.entrances import holds_route_to_tasks, routes_among
 from orch_model.ingress.nodes import is_ingress_node
-from orch_model.ingress.rules import routes_to_tasks
 from orch_model.ingress.syntax import is_wildcard, route_name, wildcard_of
+from orch_model.services.modes import routes_to_tasks
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.specs_pb2 import IngressConfig, ServiceSpec
 from orch_proto.types_pb2 import Route

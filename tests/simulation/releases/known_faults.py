@@ -25,27 +25,7 @@ class Fault(NamedTuple):
         return violation.symptom in self.symptoms and bool(self.applies(violation.story))
 
 
-def _changed(story: Story, field: str) -> bool:
-    """Returns whether a part of the file has changed since the last settled state."""
-    return len({getattr(step.file, field) for step in story.steps[-len(story.recent) - 1 :]}) > 1
-
-
-def _awaits_migration(story: Story) -> bool:
-    return story.shape.waits and story.last.file.migration != "completes"
-
-
-def _just_deployed(story: Story, program: str) -> bool:
-    """Returns whether a version with a program is new since the last settled state."""
-    new = story.now.history.keys() - story.before.history.keys()
-    return any(story.world.versions[number].program == program for number in new)
-
-
-DOWN = "keeps_serving: the site is down"
-NO_RUN = "keeps_serving: the scheduled job ran 0 times"
-NOT_RESTORED = "rollback_restores: the restored version does not run"
 REQUESTS_FAIL = "all_is_well_is_true: requests fail"
-FALSE_SUCCESS = "success_means_done: a program that cannot run has succeeded"
-FALSE_HISTORY = "verdicts_agree: a version that cannot work is recorded as succeeded"
 NO_DATA = "data_stays: a task started without the data"
 
 FAULTS = [

@@ -118,12 +118,18 @@ def _has_given_way(story: Story) -> bool:
     return stops_first and min(len(story.before.good_sites), *story.counts) <= 1
 
 
+def _has_stopped_for_successor(story: Story) -> bool:
+    """Returns whether a faulty release has renamed a site that holds a volume, and has said that it stops first."""
+    was_told = any("stops first" in step.result.text for step in story.recent)
+    return story.shape.volume and was_told and not story.last.file.is_good
+
+
 def keeps_serving(story: Story) -> Iterator[str]:
     """What answered before an operation still answers once things have settled."""
     lost = story.before.answering - story.now.answering
     if lost and story.now.good_sites:
         yield f"the {min(lost)} is dead beside good tasks"
-    elif lost and not story.may_be_down and not _has_given_way(story):
+    elif lost and not (story.may_be_down or _has_given_way(story) or _has_stopped_for_successor(story)):
         yield "the site is down"
     is_stranded = not story.world.usable_nodes and all(node.connected for node in story.world.nodes)
     if lost and is_stranded and story.just_did(ops.Drain):
@@ -248,7 +254,9 @@ def advice_helps(story: Story) -> Iterator[str]:
     if result.problem and result.status == "refused":
         yield "it was refused"
     elif any(each.key == result.problem for each in story.now.problems):
-        is_next_problem = story.last.did(ops.Resume) and story.steps[-2].did(ops.Pause)
+        is_next_problem = story.last.did(ops.Resume) and any(
+            "paused by" in each.cause for each in story.last.before.problems
+        )
         if not is_next_problem and not story.may_be_down:
             yield "the problem remains"
 

@@ -17,9 +17,8 @@ from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.rules import routes_to_tasks
 from orch_model.services.autoscale import set_autoscaled, was_autoscaled
-from orch_model.services.modes import desired_tasks
+from orch_model.services.modes import desired_tasks, routes_to_tasks
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, RELEASE_OUTCOME_SUCCEEDED, Service, Task
