@@ -9,12 +9,11 @@ import pytest
 from google.protobuf import text_format
 
 from orch_manager.state import task_states
-from orch_manager.store.changes import Event
 from orch_model.labels import is_listed
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task
-from orch_rpc.errors import FailedPrecondition
+from orch_proto.objects_pb2 import Config, Network, Secret, Task
+from orch_rpc.errors import FailedPrecondition, OrchError
 from simulation.cluster import MIB, service, stack
 from simulation.shop_rig import (
     FIRST,
@@ -119,8 +118,8 @@ def test_a_placement_change_has_a_deadline_and_a_failure_action() -> None:
 
 
 @pytest.mark.parametrize("meanwhile", [(), (8082,)])
-def test_an_automatic_rollback_goes_on_without_a_port_that_is_taken(meanwhile: tuple[int, ...]) -> None:
-    """The service comes back with its other ports, and says which one it has lost."""
+def test_the_ports_of_the_stable_revision_stay_reserved(meanwhile: tuple[int, ...]) -> None:
+    """Nobody can take them during a rollout, so an automatic rollback finds them all."""
 
     def ports(*numbers: int) -> str:
         return "".join(f"endpoint {{ports {{target_port: 80 published_port: {number}}}}}" for number in numbers)
@@ -130,14 +129,12 @@ def test_an_automatic_rollback_goes_on_without_a_port_that_is_taken(meanwhile: t
             await cluster.apply(shop(ports(*meanwhile) + NOWHERE + ROLL_BACK))
             await asyncio.sleep(1)
             blog = stack(text_format.Merge(ports(8080), service("app", 0, stack="blog")), name="blog")
-            with cluster.store.watch(Service) as watch:
-                await cluster.deploy(blog)
-            changed = (event.new for event in watch.drain() if isinstance(event, Event))
-            messages = [each.update_status.message for each in changed if isinstance(each, Service)]
-            assert [port.published_port for port in cluster.web.endpoint.ports] == [8081]
+            with pytest.raises(OrchError, match="8080"):
+                await cluster.apply(blog)
+            await asyncio.sleep(120)
+            assert [port.published_port for port in cluster.web.endpoint.ports] == [8080, 8081]
             assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert len(cluster.running()) == 3
-            assert any("not published again" in each and "8080/tcp" in each for each in messages)
 
     run(scenario())
 
