@@ -249,3 +249,22 @@ def test_pods_converge_under_faults(seed: int) -> None:
         await cluster.converge()
 
     simulate(scenario, seed)
+
+
+@simulated
+async def test_a_sharer_that_loses_its_partner_leaves_the_wait_of_its_pod(cluster: PodCluster) -> None:
+    """Otherwise the two waits would overwrite each other until the partner has stopped."""
+    vpn, proxy, app, db = member("vpn"), member("proxy", "vpn"), member("app", "proxy"), member("db")
+    await cluster.settle(vpn, proxy, app)
+    cluster.behaviour.stop_s = 2
+    db.task.placement.constraints.append("node.hostname==none")
+    vpn.depends_on.add(service="shop_db", condition=types.DEPENDENCY_CONDITION_STARTED, required=True)
+    vpn.task.container.env.append("V=2")
+    await cluster.deploy(LOCAL, stack(vpn, proxy, app, db))
+    await asyncio.sleep(1)
+    await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=types.OBJECT_KIND_SERVICE, reference="shop_proxy"))
+    await asyncio.sleep(0.5)
+    (waiting,) = cluster.store.find(Service, name="shop_app")
+    assert "which was removed" in waiting.wait.message
+    await asyncio.sleep(0.5)
+    assert cluster.store.get(Service, waiting.id) == waiting

@@ -13,7 +13,7 @@ from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, 
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
 from orch_model.services.verdict import start_trial
-from orch_proto.objects_pb2 import Service, Task, Wait
+from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 
 
 def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
@@ -23,7 +23,7 @@ def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
         return [service]
     members = [owner]
     for sharer in sharers:
-        is_leaving = sharer.pending_delete or sharer.is_retiring
+        is_leaving = sharer.pending_delete or sharer.is_retiring or sharer.wait.reason == WAIT_REASON_PARTNER
         if sharer.rolls_with_pod and pod_version(sharer) == pod_version(owner) and not is_leaving:
             members.append(sharer)
     return members if any(member.id == service.id for member in members) else [service]
