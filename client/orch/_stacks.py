@@ -147,7 +147,8 @@ class Stacks(Objects[Stack]):
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
         response = await self._apply_confirmed(request, deadline_s, confirm)
         deployment = deployment_of(spec.name, response, started_at_unix_ms)
-        return replace(deployment, is_atomic=bool(request.atomic_timeout_ms and deployment.last_good_version))
+        has_fallback = deployment.last_good_version not in (0, deployment.version)
+        return replace(deployment, is_atomic=bool(request.atomic_timeout_ms) and has_fallback)
 
     async def rollback(
         self,

@@ -11,7 +11,7 @@ from typing import Final
 
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.wait import Outcome, Progress
-from orch_proto.objects_pb2 import AtomicRelease, ReleaseFailure, Stack
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, AtomicRelease, ReleaseFailure, Stack
 from orch_rpc.errors import Unavailable
 
 POLL_S: Final = 1.0
@@ -56,7 +56,8 @@ async def follow_atomic(
         is_replaced = stack.current.number != number
         if is_replaced and stack.current.restored_version:
             progress = replace(progress, outcome=Outcome.ROLLED_BACK)
-        if is_replaced or progress.outcome is Outcome.CONVERGED or time.monotonic() >= end_s:
+        is_decided = is_replaced or stack.current.outcome == RELEASE_OUTCOME_SUCCEEDED
+        if is_decided or progress.outcome is Outcome.CONVERGED or time.monotonic() >= end_s:
             yield progress
             return
         await asyncio.sleep(POLL_S)
