@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import io
 
 import pytest
 
+import orch
+from orch._deployments import latest_deployment
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Secret, Service, Stack
 from orch_proto.specs_pb2 import StackSpec
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_PAUSED
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_PAUSED, UpdateConfig
 from simulation.client_rig import client, virtual_clocks  # noqa: F401
 from simulation.cluster import service
 from simulation.releases.operations import Deploy
@@ -200,5 +203,32 @@ def test_an_atomic_rename_stays_within_its_quota(quota: int) -> None:
             await asyncio.sleep(25)
             assert names(cluster) == {"shop_web" if quota == 3 else "shop_site"}
             assert ("quota" in cluster.store.all(Stack)[0].current.atomic.refusal) == (quota == 1)
+
+    run(scenario())
+
+
+def test_a_monitor_period_alone_is_no_rollback_config() -> None:
+    """`orch deploy --monitor` sets one for every service."""
+
+    async def scenario() -> None:
+        first = shop("update {parallelism: 1 delay_ms: 60000}")
+        first.services[0].rollback.CopyFrom(UpdateConfig(monitor_ms=500))
+        async with deployed(first, shop(V2)) as cluster:
+            before = cluster.running()
+            await roll_back(cluster)
+            assert len(before.keys() & cluster.running()) == 2
+
+    run(scenario())
+
+
+def test_an_atomic_version_that_has_succeeded_awaits_no_rollback() -> None:
+    async def scenario() -> None:
+        async with deployed(shop()) as cluster:
+            stacks = client(cluster).stacks
+            loaded = orch.load_stack(io.BytesIO(b"services: {web: {image: web}}"), name="shop")._replace(spec=shop(V2))
+            assert (await stacks.deploy(loaded, atomic_timeout_s=60)).is_atomic
+            await asyncio.sleep(30)
+            assert not (await stacks.deploy(loaded, atomic_timeout_s=60)).is_atomic
+            assert not latest_deployment(await stacks.get("shop")).is_atomic
 
     run(scenario())

@@ -32,9 +32,13 @@ _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
 def effective_config(service: Service) -> UpdateConfig:
     """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
     state = service.update_status.state
-    if service.update_status.restores_release and state in UNFINISHED and service.spec.HasField("rollback"):
-        return service.spec.rollback
-    return service.spec.rollback if state in ROLLBACK_STATES and state in UNFINISHED else service.spec.update
+    is_rollback = state in ROLLBACK_STATES or (service.update_status.restores_release and _has_rollback_config(service))
+    return service.spec.rollback if is_rollback and state in UNFINISHED else service.spec.update
+
+
+def _has_rollback_config(service: Service) -> bool:
+    """A monitor period alone does not count, because `orch deploy --monitor` gives one to every service."""
+    return any(field.name != "monitor_ms" for field, _ in service.spec.rollback.ListFields())
 
 
 def is_paused_by_failure(service: Service) -> bool:
