@@ -33,7 +33,6 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Cause, ReleaseOutcome, Service, Task
-from orch_proto.types_pb2 import CANARY_STAGE_FORCED
 
 #: The restart conditions under which a task that exits with code 0 is done.
 MAY_COMPLETE: Final = (types.RESTART_CONDITION_NONE, types.RESTART_CONDITION_ON_FAILURE)
@@ -106,7 +105,7 @@ def start_trial_of_count(service: Service, now_ms: int) -> None:
 
 def is_judged_by_requests(service: Service) -> bool:
     """Returns whether its answers to requests can still fail the candidate of a service."""
-    is_forced = service.update_status.canary == CANARY_STAGE_FORCED
+    is_forced = service.update_status.canary == types.CANARY_STAGE_FORCED
     return has_candidate(service) and routes_to_tasks(service.spec) and not is_forced
 
 
@@ -114,11 +113,9 @@ def judge(evidence: Evidence) -> Verdict:
     """Returns the verdict on a service. A failure stands until the service works, or a new trial starts."""
     service = evidence.service
     desired = desired_tasks(service)
-    if is_scheduled(service) and not (
-        has_fallback(service) and is_waiting(service)
-    ):  # its runs have outcomes of their own
-        return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
-    if service.is_skipped:
+    has_waiting_candidate = has_fallback(service) and is_waiting(service)
+    # The runs of a schedule have outcomes of their own.
+    if service.is_skipped or (is_scheduled(service) and not has_waiting_candidate):
         return Verdict(objects.RELEASE_OUTCOME_SUCCEEDED)
     if service.update_status.state in PAUSED:
         return Verdict(

@@ -46,6 +46,8 @@ def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
             "trial",
             "stable_revision",
             "previous",
+            "has_completed",
+            "entrances",
             "certificates",
             "idle_since_unix_ms",
             "autoscale",

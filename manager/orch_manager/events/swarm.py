@@ -58,7 +58,7 @@ def _event_of(change: Event) -> ObjectEvent | None:
 def _only_outcome_differs(old: Service, new: Service) -> bool:
     is_judged = any(
         getattr(old, name) != getattr(new, name)
-        for name in ("outcome", "trial", "stable_revision", "previous", "certificates")
+        for name in ("outcome", "trial", "stable_revision", "previous", "has_completed", "entrances", "certificates")
     )
     return is_judged and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
 

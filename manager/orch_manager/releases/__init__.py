@@ -5,8 +5,6 @@
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `pods` and `pod_versions` give a pod one rollout.
 - `entrances` keeps and moves routes and ports, and `retirement` removes pruned services last.
-- `stack_versions`, `completed_work` and `atomic` decide what the rollback of a stack restores, skips, and when.
-- `judge`, `requests` and `stack_outcomes` store the verdict.
 - `stack_versions` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
-- `retirement` removes pruned services last.
+- `judge`, `requests` and `stack_outcomes` store the verdict.
 """

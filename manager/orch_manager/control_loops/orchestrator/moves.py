@@ -15,7 +15,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.modes import progress_deadline_ms
 from orch_model.services.moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
 from orch_model.services.releases import UNFINISHED
-from orch_model.services.revisions import is_waiting
+from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.verdict import has_lasted, monitor_period_ms
 from orch_proto.objects_pb2 import MoveState, Service, Task, TaskMove
 
@@ -25,7 +25,7 @@ def update_obstacle(service: Service, task: Task) -> str:
     service = serving_service(service)
     if has_canary(service):
         return "the service has a canary release"
-    is_outdated = task.spec_version != service.spec_version or task.spec.placement != service.spec.task.placement
+    is_outdated = not belongs_to(task, service)
     is_updating = is_waiting(service) or service.update_status.state in UNFINISHED
     return "the service has an unfinished update" if is_outdated or is_updating else ""
 
