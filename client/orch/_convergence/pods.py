@@ -19,7 +19,8 @@ def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Ser
     specs = {each.spec.annotations.name: each.spec for each in services if not each.pending_delete}
     owners = {name: [name, *partners_of(spec, specs)][-1] for name, spec in specs.items()}
     pods = {owners[name] for name in names if name in owners}
-    return [each for each in services if owners.get(each.spec.annotations.name) in pods]
+    staying = (each for each in services if not each.is_retiring or each.spec.annotations.name in names)
+    return [each for each in staying if owners.get(each.spec.annotations.name) in pods]
 
 
 def _awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:

@@ -14,6 +14,7 @@ from orch_manager.control_loops.orchestrator import jobs, schedules
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
+from orch_manager.releases.pods import added_sharers, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
 from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
@@ -23,6 +24,7 @@ from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_suspended
+from orch_model.services.pods import is_pod_release
 from orch_proto.control_pb2 import ScaleServicesRequest, UpdateRequest
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -65,14 +67,17 @@ def write_spec(
             advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
             raise FailedPrecondition(what, reason, advice)
         check_not_removed(transaction, new, (current or service).spec, what)
-    context = RequestContext(now_ms, service.team, is_rollback=rollback)
+    given_up = added_sharers(transaction, service) if rollback and is_pod_release(service) else []
+    context = RequestContext(now_ms, service.team, is_rollback=rollback, pruned=[*map(name_of, given_up)])
     warnings = admit_services(transaction, [ServiceWrite(*member) for member in members], what, context)
-    members += number_pods(transaction, members)
+    members += number_pods(transaction, members, context.pruned)
     is_done = rollback and runs_once(spec, service)
     if is_done and run_jobs:  # a completed task of that revision may still have its slot
         spec.task.force_update = max(spec.task.force_update, service.spec.task.force_update) + 1
     written = [with_new_spec(current, new, now_ms, is_rollback=rollback) for new, current in members if current]
     edited = written[0]
+    if is_given_up(transaction, service):
+        edited.is_retiring = False  # an update tries it again
     if is_done and not run_jobs:
         skip_run(edited, now_ms)
         warnings.append(f"{name_of(service)} is {NOT_RUN}")
@@ -85,6 +90,8 @@ def write_spec(
         if rollback and not is_job(service):
             note_requested_rollback(each, now_ms)
         transaction.update(each)
+    for sharer in given_up:
+        transaction.update(as_given_up(sharer))
     if is_standalone(edited):
         update_tasks(transaction, edited)
     return edited, warnings if rollback else []  # an update has collected them before the write

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
+from orch_manager.releases.pods import added_sharers, is_given_up
 from orch_manager.releases.rollback import rollback_spec
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
@@ -66,9 +67,7 @@ def join_pod(reader: StoreReader, new: Service) -> None:
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
     """Yields the services in the pod of a write, except a sharer that came with a candidate which is given up."""
     for mate in pod_services(reader, Service(spec=write.spec)):
-        is_unproven = partner_of(mate.spec.task) and not mate.HasField("stable_revision")
-        is_given_up = write.current and is_unproven and pod_version(mate) > write.spec.task.pod_version
-        if not (mate.pending_delete or mate.is_retiring or is_given_up):
+        if not (mate.pending_delete or mate.is_retiring or (write.current and is_given_up(reader, mate))):
             yield mate
 
 
@@ -104,7 +103,11 @@ def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
     first = stored[0][1]
     has_candidate = has_fallback(first) and is_pod_release(first)
     must_move = any(_must_move(reader, spec, current) for spec, current in stored)
+    names = {name_of(current) for _, current in stored}
+    left_out = [mate for mate in pod_services(reader, first) if name_of(mate) not in names]
     for number in (pod_version(first), pod_version(first.previous)):
+        if any(pod_version(mate) == number and is_given_up(reader, mate) for mate in left_out):
+            continue  # that sharer would join the new pods
         # New limits or constraints need no new pods, but they are part of a candidate that is under way.
         may_adjust = number == pod_version(first) and not (has_candidate or must_move)
         if all(_is_in_version(spec, current, number, may_adjust=may_adjust) for spec, current in stored):
@@ -138,9 +141,9 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
     """
     if not is_pod_release(service) or not keeps_partner(service):
         return []
-    restored = []
+    restored, added = [], added_sharers(reader, service)
     for mate in pod_services(reader, service):
-        is_leaving = mate.pending_delete or mate.is_retiring
+        is_leaving = mate.pending_delete or mate.is_retiring or mate in added
         if mate.id == service.id or is_leaving or not mate.HasField("previous"):
             continue
         if keeps_partner(mate) and pod_version(mate.previous) != pod_version(service.previous):

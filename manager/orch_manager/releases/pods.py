@@ -73,6 +73,33 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
     return ""
 
 
+def added_sharers(reader: StoreReader, service: Service) -> list[Service]:
+    """Returns the sharers that have come with the candidate of a pod, and so have nothing to return to."""
+    owner, *sharers = rollout_members(reader, service)
+    if not (has_fallback(owner) and is_pod_release(owner)):
+        return []
+
+    def is_added(sharer: Service) -> bool:
+        was_in_stable_pod = keeps_partner(sharer) and pod_version(sharer.previous) == pod_version(owner.previous)
+        return not (was_in_stable_pod or sharer.HasField("stable_revision"))
+
+    return list(filter(is_added, sharers))
+
+
+def as_given_up(sharer: Service) -> Service:
+    """Returns a copy of one of the `added_sharers` after a rollback. It runs while the candidate's pods do."""
+    edited = copy_of(sharer)
+    edited.is_retiring = bool(sharer.stack_id)  # only a stack's release ends a retirement
+    return edited
+
+
+def is_given_up(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service is a sharer that has never worked, and whose pod has returned to an earlier version."""
+    if service.HasField("stable_revision") or not partner_of(service.spec.task):
+        return False
+    return pod_version(service) > pod_version(pod_services(reader, service)[0])
+
+
 def waiting_together(reader: StoreReader, service: Service) -> list[Service]:
     """Returns the services whose wait ends with this one's. A new sharer waits alone, and joins its pods later."""
     owner, *sharers = rollout_members(reader, service)

@@ -16,6 +16,7 @@ from orch_manager.store.schema import copy_of
 from orch_model.ingress.syntax import route_name
 from orch_model.services import effects
 from orch_model.services.modes import desired_tasks
+from orch_model.services.pods import partner_of, pod_version
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto.objects_pb2 import (
@@ -80,6 +81,8 @@ def _counts_as_succeeded(service: Service) -> bool:
     """Returns whether a candidate that is replaced before its verdict becomes the stable revision all the same."""
     if _is_monitored(service):
         return True  # its deploy has reported success
+    if partner_of(service.spec.task) and pod_version(service):
+        return False  # it may have come with a candidate, and must not enter the stable pods
     is_first = not service.HasField("previous") or effects.is_same_program(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.
     has_failed = service.outcome in (RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.releases.atomic import is_open, only_awaits_promotion
+from orch_manager.releases.pods import is_given_up
 from orch_manager.releases.retirement import remove_retiring
 from orch_manager.state.faults import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
@@ -69,8 +70,9 @@ class StackOutcomeRecorder:
             stack = copy_of(stack)
             stack.current.atomic.deadline_unix_ms = 0
             transaction.stage(stack)
-        ends_retirement = outcome == objects.RELEASE_OUTCOME_SUCCEEDED and not stack.current.keeps_retiring
-        if ends_retirement and not remove_retiring(transaction, services):
+        if stack.current.keeps_retiring:
+            services = [service for service in services if is_given_up(transaction, service)]
+        if outcome == objects.RELEASE_OUTCOME_SUCCEEDED and not remove_retiring(transaction, services):
             self._dirty[stack.id] = None
         else:
             set_outcome(transaction, stack, outcome)

@@ -178,3 +178,59 @@ async def test_a_new_constraint_of_a_sidecar_costs_no_pod(world: Pods) -> None:
         assert await world.release(web=web(1), side=sidecar) == status
         assert world.pods == ["11"] * 3
         assert staying <= set(world.processes)
+
+
+@simulated
+async def test_a_rollback_removes_the_sidecar_that_the_candidate_added(world: Pods) -> None:
+    """The stable pods keep running, also if a second candidate has changed that sidecar."""
+    await world.release(web=web(1))
+    before = set(world.processes)
+    for releases in ((2,), (3, 4)):
+        for release in releases:
+            assert await world.release(web=web(release), side=side(release, "crashes") | CHECKED) == "failed"
+        assert await world.command("rollback", "web") == "done"
+        assert set(world.processes) == before
+        history = await world.history()
+        assert history[max(history)] == "succeeded"
+        assert len((await world.api.stacks.history("shop"))[0].spec.services) == 1
+        assert len(await world.api.services.list()) == 1
+
+
+@simulated
+async def test_an_added_sidecar_stays_in_the_canary(world: Pods) -> None:
+    """A second candidate does not make its first revision stable."""
+    await world.release(web=web(1) | CANARY, side=side(1))
+    for release in (2, 3):
+        assert await world.release(web=web(release) | CANARY, side=side(1), other=side(release)) == "canary"
+    assert world.pods == ["11", "11", "331"]
+    assert await world.command("rollback", "side") == "done"
+    assert world.pods == ["11"] * 3
+
+
+@simulated
+async def test_an_automatic_rollback_retires_an_added_sidecar(world: Pods) -> None:
+    """It keeps its logs and hinders no command. The next deploy tries it again, or removes it."""
+    await world.release(web=web(1))
+    for _ in range(2):
+        world.facts.started.clear()
+        assert await world.release(web=web(2, action="rollback"), side=side(2, "crashes") | CHECKED) == "failed"
+        assert [each.role for each in world.facts.started if each.release == 2] == ["site", "sidecar"]
+        assert await world.command("scale", "web", 4) == "done"
+        assert (await world.api.services.get("shop_side")).is_retiring
+    assert await world.release(web=web(2)) == "done"
+    assert world.pods == ["2"] * 3
+    assert len(await world.api.services.list()) == 1
+
+
+@simulated
+async def test_an_update_takes_back_an_added_sidecar(world: Pods) -> None:
+    """The repaired sidecar joins the pods, and is not removed when they succeed."""
+    await world.release(web=web(1))
+    await world.release(web=web(2, action="rollback"), side=side(2, "crashes") | CHECKED)
+    sidecar = await world.api.services.get("shop_side")
+    environment = sidecar.spec.task.container.env
+    environment[:] = [each.replace("crashes", "good") for each in environment]
+    await world.api.services.update(sidecar, sidecar.spec)
+    await world.settle()
+    assert world.pods == ["12"] * 3
+    assert not (await world.api.services.get("shop_side")).is_retiring

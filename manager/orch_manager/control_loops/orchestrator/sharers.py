@@ -10,7 +10,7 @@ from orch_manager.control_loops.orchestrator.decisions import Decisions, Service
 from orch_manager.control_loops.orchestrator.rolling_update import SetUpdateState
 from orch_manager.releases.changes import with_new_spec
 from orch_manager.releases.dependencies import with_obstacle
-from orch_manager.releases.pods import rollout_members, with_rollout_of
+from orch_manager.releases.pods import is_given_up, rollout_members, with_rollout_of
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.pods import is_open, owner_task, partner_service
@@ -61,6 +61,8 @@ def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
         return None
     if partner is None or partner.pending_delete:
         message = f"waits for its partner {name}, which was removed: deploy both again, or remove this one"
+    elif service.is_retiring and is_given_up(reader, service):
+        message = f"it came with a release of {name} that was rolled back"
     elif pod_version(partner) != pod_version(service) and not service.is_retiring:
         message = f"waits for its partner {name}, which was rolled back: deploy both again, or remove this one"
     else:

@@ -15,7 +15,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetMove,
 )
-from orch_manager.releases.pods import rollback_obstacle, rollout_members
+from orch_manager.releases.pods import added_sharers, as_given_up, rollback_obstacle, rollout_members
 from orch_manager.releases.rollback import with_automatic_rollback
 from orch_manager.releases.slots import is_lost, takes_volumes
 from orch_manager.releases.stack_outcomes import set_outcome
@@ -144,6 +144,8 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         message = f"update paused: {change.failure}; {obstacle}"
         change = rolling_update.SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, message)
     if change.roll_back:
+        for sharer in added_sharers(transaction, current):
+            transaction.stage(as_given_up(sharer))
         for sharer in filter(has_fallback, members[1:]):
             transaction.stage(with_automatic_rollback(transaction, sharer, change.message, transaction.now_unix_ms))
         edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
