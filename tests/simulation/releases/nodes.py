@@ -73,6 +73,7 @@ class ProgramNode(SimulatedAgent):
         #: How many writes this node's copy of each volume has.
         self.disk: Counter[str] = Counter()
         self._facts, self._assignments = facts, Assignments()
+        self._lost: set[str] = set()
 
     @property
     def services(self) -> list[ServiceEndpoints]:
@@ -111,6 +112,7 @@ class ProgramNode(SimulatedAgent):
         for local in self._local.values():
             if local.work is not None and local.state <= task_states.RUNNING:
                 local.work.cancel()
+                self._lost.add(local.task.id)
                 self._set_status(local, task_states.FAILED, "the node has restarted")
 
     async def replace_offline(self) -> None:
@@ -127,6 +129,8 @@ class ProgramNode(SimulatedAgent):
         status = super()._status(local, message)
         if local.state == task_states.RUNNING and local.task.spec.container.healthcheck.test:
             status.health.state = types.HEALTH_STATE_HEALTHY
+        if local.task.id in self._lost:
+            status.reason = types.FAILURE_REASON_LOST
         if local.started_ms and local.ended_ms:
             status.container.exit_code = int(local.state == task_states.FAILED)
             status.container.finished_at_unix_ms = local.ended_ms
