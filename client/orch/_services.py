@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 from orch._connection.reconnect import retrying
 from orch._convergence.evaluation import ServiceConvergence
-from orch._convergence.goals import Goal, RebalanceGoal
+from orch._convergence.goals import Goal, RebalanceGoal, ScaleGoal
 from orch._convergence.pods import pod_members
 from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
@@ -277,6 +277,7 @@ class Services(Objects[Service]):
         timeout_s: float = WAIT_TIMEOUT_S,
         since_unix_ms: int = 0,
         rolling_back: bool = False,
+        scaling: bool = False,
     ) -> AsyncGenerator[Progress]:
         """Yields the progress of services until they have converged or clearly will not, like `Stacks.wait`.
 
@@ -287,6 +288,7 @@ class Services(Objects[Service]):
             timeout_s: the time limit in seconds.
             since_unix_ms: when the change began; now by default. A rollback that finished earlier is not a failure.
             rolling_back: a completed rollback counts as converged.
+            scaling: an update that waits for a dependency, or was paused by hand, need not finish.
 
         Raises:
             NotFound: a service does not exist.
@@ -303,7 +305,8 @@ class Services(Objects[Service]):
             found += pod_members(names, listed)
             names.update(map(_name, found))
         filters = of_services(names.union(each.id for each in found))
-        updates = follow_progress(self._connection, subject, filters, Goal(names, since_unix_ms), timeout_s=timeout_s)
+        goal = ScaleGoal(names, since_unix_ms) if scaling else Goal(names, since_unix_ms)
+        updates = follow_progress(self._connection, subject, filters, goal, timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:
                 is_done = rolling_back and progress.outcome is Outcome.ROLLED_BACK and not _is_paused(progress)
@@ -315,6 +318,7 @@ class Services(Objects[Service]):
         timeout_s: float = WAIT_TIMEOUT_S,
         since_unix_ms: int = 0,
         rolling_back: bool = False,
+        scaling: bool = False,
     ) -> Progress:
         """Returns the last value of `wait`, which has the same arguments and errors.
 
@@ -322,7 +326,9 @@ class Services(Objects[Service]):
             NotConvergedError: the outcome is not `Outcome.CONVERGED`.
         """
         names = [each if isinstance(each, str) else _name(each) for each in services]
-        updates = self.wait(*services, timeout_s=timeout_s, since_unix_ms=since_unix_ms, rolling_back=rolling_back)
+        updates = self.wait(
+            *services, timeout_s=timeout_s, since_unix_ms=since_unix_ms, rolling_back=rolling_back, scaling=scaling
+        )
         return await require_converged(updates, ", ".join(names), f"orch service ps {' '.join(names)} --no-trunc")
 
     async def _wait_for_ports(self, service: Service, spec: ServiceSpec, timeout_s: float) -> None:

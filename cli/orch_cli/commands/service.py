@@ -102,7 +102,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
             if service.spec.HasField("autoscale"):
                 effect = "continues from this count" if desired_tasks(service) else "is suspended until you scale it up"
                 note(f"It is autoscaled: autoscaling {effect}.")
-        return await waiter.wait_for_services(cluster, services)
+        return await waiter.wait_for_services(cluster, services, scaling=True)
 
 
 # ---- rollback, restart -------------------------------------------------------------------------------

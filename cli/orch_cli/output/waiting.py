@@ -170,13 +170,17 @@ class Waiter:
         return explain_routes(report)
 
     async def wait_for_services(
-        self, cluster: orch.Client, services: Sequence[Service], *, rolling_back: bool = False
+        self, cluster: orch.Client, services: Sequence[Service], *, rolling_back: bool = False, scaling: bool = False
     ) -> int:
         """Waits for convergence unless detached, and returns a deploy's exit status."""
         if not services:
             return EXIT_OK
         updates = cluster.services.wait(
-            *services, timeout_s=self.left_s, since_unix_ms=self._started_unix_ms, rolling_back=rolling_back
+            *services,
+            timeout_s=self.left_s,
+            since_unix_ms=self._started_unix_ms,
+            rolling_back=rolling_back,
+            scaling=scaling,
         )
         names = sorted({service.spec.annotations.name for service in services})
         command = f"orch service ps {' '.join(names)} --no-trunc"

@@ -19,7 +19,7 @@ from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
 from orch_model.services.moves import ARRIVING, QUEUED, describe, is_moving
 from orch_model.services.releases import is_in_release
-from orch_model.services.revisions import belongs_to, is_waiting
+from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_candidate
 from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
@@ -51,8 +51,9 @@ class Goal:
 
     def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service, ordered by name. A removed service is listed until it is gone."""
-        named = [self._without_old_rollback(each) for each in state.services.values() if _name(each) in self._names]
-        tasks = {service.id: state.tasks_of(service.id) for service in named}
+        stored = [each for each in state.services.values() if _name(each) in self._names]
+        views = [self._view(service, state.tasks_of(service.id)) for service in stored]
+        named, tasks = [service for service, _ in views], {service.id: own for service, own in views}
         found = self._verdicts.evaluate(named, tasks, state.down, now_ms=now_ms)
         found += [
             ServiceProgress(name, 0, 0, 0, ServiceConvergence.FAILED, "it has been removed")
@@ -81,12 +82,29 @@ class Goal:
             if task.stop_first_reason and task.service_name in self._names and _created(task) >= self.since_unix_ms
         }
 
+    def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
+        """Returns a service and its tasks without what this goal does not wait for."""
+        return self._without_old_rollback(stored), tasks
+
     def _without_old_rollback(self, service: Service) -> Service:
         status = service.update_status
         if status.state == UPDATE_STATE_ROLLBACK_COMPLETED and 0 < status.completed_at_unix_ms < self.since_unix_ms:
             service = copy.deepcopy(service)
             service.update_status.state = UPDATE_STATE_COMPLETED
         return service
+
+
+class ScaleGoal(Goal):
+    """Services that are to reach their replica counts. A rollout that waits or is paused does not prevent that."""
+
+    def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
+        is_paused_by_hand = stored.update_status.paused_by and not has_canary(stored)
+        is_held = has_fallback(stored) and (is_waiting(stored) or is_paused_by_hand)
+        if not is_held or is_job(stored):
+            return super()._view(stored, tasks)
+        service = without_candidate(stored)
+        service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored verdict is about the candidate
+        return service, [_as_current(task, service) if _is_live(task) else task for task in tasks]
 
 
 class DrainGoal(Goal):

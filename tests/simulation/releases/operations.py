@@ -175,7 +175,7 @@ class Scale(Operation):
 
     async def run(self, world: World) -> Result:
         written = await world.api.services.scale(world.site, self.replicas)
-        return await self.wait(world.api.services.wait(written.value, timeout_s=TIMEOUT_S))
+        return await self.wait(world.api.services.wait(written.value, timeout_s=TIMEOUT_S, scaling=True))
 
 
 class RunJob(Operation):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
-from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, RollBackService, Scale
+from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RollBackService, Scale
 from simulation.releases.oracle import Story
 from simulation.releases.player import play
 from simulation.releases.stacks import Shape
@@ -38,3 +38,11 @@ def test_an_old_database_returns_only_by_a_rollback(then: tuple[Operation, ...])
 def test_start_first_on_a_volume_is_warned_of_once() -> None:
     story = play(Shape(replicas=1, volume=True), Deploy(), Deploy())
     assert ["both write to volume shop_data" in step.result.text for step in story.steps] == [True, False]
+
+
+@pytest.mark.parametrize("pod", [False, True])
+@pytest.mark.parametrize("hold", [(Deploy(migration="fails"),), (Deploy(hurry=True), Pause())], ids=["waits", "paused"])
+def test_scaling_succeeds_while_a_rollout_is_held(hold: tuple[Operation, ...], *, pod: bool) -> None:
+    """The command waits for the replicas, not for the candidate."""
+    story = play(Shape(replicas=3, migration="job", pod=pod), Deploy(), *hold, Scale(5))
+    assert story.last.result.status == "done"
