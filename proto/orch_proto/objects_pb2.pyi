@@ -3104,12 +3104,15 @@ class StoreChange(_message.Message):
     CLEARED_FIELDS_FIELD_NUMBER: _builtins.int
     INHERITED_FIELDS_FIELD_NUMBER: _builtins.int
     SERVICE_VERSION_FIELD_NUMBER: _builtins.int
+    INHERITS_PREVIOUS_SPEC_FIELD_NUMBER: _builtins.int
     action: Global___ChangeAction.ValueType
     kind: _types_pb2.ObjectKind.ValueType
     """delete"""
     id: _builtins.str
     """delete"""
     service_version: _builtins.int
+    inherits_previous_spec: _builtins.bool
+    """The task takes its spec from the previous revision of that service."""
     @_builtins.property
     def object(self) -> Global___Object:
         """create; update: the ID, the version that it is based on and the fields that change"""
@@ -3132,10 +3135,11 @@ class StoreChange(_message.Message):
         cleared_fields: _abc.Iterable[_builtins.int] | None = ...,
         inherited_fields: _abc.Iterable[_builtins.int] | None = ...,
         service_version: _builtins.int = ...,
+        inherits_previous_spec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cleared_fields", b"cleared_fields", "id", b"id", "inherited_fields", b"inherited_fields", "kind", b"kind", "object", b"object", "service_version", b"service_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cleared_fields", b"cleared_fields", "id", b"id", "inherited_fields", b"inherited_fields", "inherits_previous_spec", b"inherits_previous_spec", "kind", b"kind", "object", b"object", "service_version", b"service_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3208,11 +3212,14 @@ class StoreSnapshotHeader(_message.Message):
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     OBJECT_COUNT_FIELD_NUMBER: _builtins.int
+    TASK_RECORD_COUNT_FIELD_NUMBER: _builtins.int
     FRAGMENTS_FIELD_NUMBER: _builtins.int
     RETIRED_FIELD_NUMBER: _builtins.int
     schema_version: _builtins.int
     applied_index: _builtins.int
     object_count: _builtins.int
+    task_record_count: _builtins.int
+    """The tasks that follow those objects, each as a StoreChange without what it inherits."""
     retired: _builtins.bool
     """The state has moved to another engine, and this log accepts no more writes."""
     @_builtins.property
@@ -3225,12 +3232,13 @@ class StoreSnapshotHeader(_message.Message):
         schema_version: _builtins.int = ...,
         applied_index: _builtins.int = ...,
         object_count: _builtins.int = ...,
+        task_record_count: _builtins.int = ...,
         fragments: _abc.Iterable[_builtins.bytes] | None = ...,
         retired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fragments", b"fragments", "object_count", b"object_count", "retired", b"retired", "schema_version", b"schema_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fragments", b"fragments", "object_count", b"object_count", "retired", b"retired", "schema_version", b"schema_version", "task_record_count", b"task_record_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

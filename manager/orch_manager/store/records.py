@@ -4,7 +4,6 @@ A record leaves out the top-level fields that an update does not change, and tho
 It names the version of each object that it relies on, so every manager rebuilds the same object or rejects the record.
 """
 
-from collections.abc import Collection
 from operator import attrgetter
 from typing import Any
 
@@ -21,8 +20,8 @@ _INHERITED = {
 _ALWAYS = ("id", "meta")
 
 
-def write(change: StoreChange, old: StoreObject | None, new: StoreObject, service: Service | None) -> None:
-    """Fills in the record that turns `old` into `new`. `service` is a task's service as the record will find it."""
+def write(change: StoreChange, old: StoreObject | None, new: StoreObject) -> None:
+    """Fills in the record that turns `old` into `new`."""
     part = getattr(change.object, SCHEMA[type(new)].label)
     part.CopyFrom(new)
     before = {} if old is None else dict(old.ListFields())
@@ -32,13 +31,8 @@ def write(change: StoreChange, old: StoreObject | None, new: StoreObject, servic
             continue
         if previous is not None and previous == value:
             part.ClearField(field.name)
-            continue
-        if previous is not None:
+        elif previous is not None:
             change.cleared_fields.append(field.number)
-        if service is not None and field.number in _INHERITED and _INHERITED[field.number](service) == value:
-            part.ClearField(field.name)
-            change.inherited_fields.append(field.number)
-            change.service_version = service.meta.version_index
     change.cleared_fields.extend(field.number for field in before if field.name not in _ALWAYS)
     if old is not None and old.meta.created_at_unix_ms == new.meta.created_at_unix_ms:
         part.meta.ClearField("created_at_unix_ms")
@@ -68,9 +62,29 @@ def rebuild(change: StoreChange, part: Any, old: StoreObject | None) -> StoreObj
     return item  # type: ignore[no-any-return]
 
 
-def inherit(task: Task, service: Service, numbers: Collection[int]) -> None:
-    """Copies fields from a task's service."""
-    for number in numbers:
+def leave_out_inherited(change: StoreChange, service: Service) -> None:
+    """Takes out of a task's record what equals a part of its service, as the record will find that."""
+    for field, value in change.object.task.ListFields():
+        if field.number in _INHERITED and _INHERITED[field.number](service) == value:
+            change.object.task.ClearField(field.name)
+            change.inherited_fields.append(field.number)
+            change.service_version = service.meta.version_index
+
+
+def leave_out_previous_spec(change: StoreChange, service: Service) -> None:
+    """Takes the spec of the previous revision out of a task's record. 0.1.0 cannot read the result."""
+    part = change.object.task
+    if part.HasField("spec") and part.spec == service.previous.spec.task:
+        part.ClearField("spec")
+        change.inherits_previous_spec = True
+        change.service_version = service.meta.version_index
+
+
+def inherit(task: Task, service: Service, change: StoreChange) -> None:
+    """Copies from a task's service what its record has left out."""
+    if change.inherits_previous_spec:
+        task.spec.CopyFrom(service.previous.spec.task)
+    for number in change.inherited_fields[:]:
         value = _INHERITED[number](service)
         if number == Task.SERVICE_LABELS_FIELD_NUMBER:
             task.service_labels.update(value)

@@ -1,18 +1,22 @@
-"""The store's snapshot format: a StoreSnapshotHeader and then every object, each with a four-byte length prefix."""
+"""The store's snapshot format: a StoreSnapshotHeader and then every object, each with a four-byte length prefix.
+
+In a converted state, tasks come last and are records as in the log, without what they share with their services.
+"""
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
 
+from orch_manager.store import records
 from orch_manager.store.errors import SnapshotUnreadable
-from orch_manager.store.old_services import from_old_form
-from orch_manager.store.schema import StoreObject, unwrap, wrap
+from orch_manager.store.old_services import from_old_form, without_new_fields
+from orch_manager.store.schema import KINDS, StoreObject, copy_of, unwrap, wrap
 from orch_manager.store.tables import State, cluster_of
 from orch_model.compatibility import SCHEMA_VERSION, is_converted, schema_of
 from orch_proto.defaults import TRANSACTION_BYTES
-from orch_proto.objects_pb2 import Cluster, Object, Service, StoreSnapshotHeader
+from orch_proto.objects_pb2 import Cluster, Object, Service, StoreChange, StoreSnapshotHeader, Task
 
 _LENGTH = struct.Struct(">I")
 #: Neither an object nor the header's fragments can be larger than a transaction.
@@ -26,23 +30,32 @@ def snapshot_writer(
 
     Stored objects are immutable, so a list of them is a consistent view.
     """
-    items: list[StoreObject] = [item for table in state.tables.values() for item in table.objects.values()]
     # Until the state is converted, managers of the earlier release must be able to read its snapshots and backups.
-    schema_version = schema_of(cluster_of(state))
+    cluster = cluster_of(state)
+    tasks = state.all(Task) if is_converted(cluster) else []
+    items = [item for kind in KINDS if kind is not Task or not tasks for item in state.all(kind)]
 
     def write(stream: BinaryIO) -> None:
         header = StoreSnapshotHeader(
-            schema_version=schema_version,
+            schema_version=schema_of(cluster),
             applied_index=applied_index,
             object_count=len(items),
+            task_record_count=len(tasks),
             fragments=fragments,
             retired=retired,
         )
         _put(stream, header.SerializeToString())
         for item in items:
             wrapper = Object()
-            wrap(item, wrapper)
+            if isinstance(item, Service) and not is_converted(cluster):
+                # 0.1.0 would keep the fields that it does not know, and show the passwords in them.
+                wrap(without_new_fields(item), wrapper)
+            else:
+                wrap(item, wrapper)
             _put(stream, wrapper.SerializeToString())
+        services = _services(items)
+        for task in tasks:
+            _put(stream, _encode_task(task, services))
 
     return write
 
@@ -60,13 +73,38 @@ def read_snapshot(stream: BinaryIO) -> tuple[StoreSnapshotHeader, Sequence[Store
                 f"it has schema version {header.schema_version}, but this version of orch reads {SCHEMA_VERSION}"
             )
         items = [unwrap(Object.FromString(_take(stream))) for _ in range(header.object_count)]
+        services = _services(items)
+        items += [_decode_task(_take(stream), services) for _ in range(header.task_record_count)]
     except (DecodeError, ValueError) as error:
         raise SnapshotUnreadable(str(error)) from error
     if stream.read(1):
-        raise SnapshotUnreadable(f"unexpected bytes follow its {header.object_count} objects")
+        raise SnapshotUnreadable(f"unexpected bytes follow its {len(items)} objects")
     if any(isinstance(item, Cluster) and not is_converted(item) for item in items):
         items = [from_old_form(item) if isinstance(item, Service) else item for item in items]
     return header, items
+
+
+def _services(items: Sequence[StoreObject]) -> dict[str, Service]:
+    return {item.id: item for item in items if isinstance(item, Service)}
+
+
+def _encode_task(task: Task, services: Mapping[str, Service]) -> bytes:
+    record = StoreChange()
+    wrap(task, record.object)
+    if service := services.get(task.service_id):
+        records.leave_out_inherited(record, service)
+        records.leave_out_previous_spec(record, service)
+    return record.SerializeToString()
+
+
+def _decode_task(data: bytes, services: Mapping[str, Service]) -> Task:
+    record = StoreChange.FromString(data)
+    task = copy_of(record.object.task)
+    if service := services.get(task.service_id):
+        records.inherit(task, service, record)
+    elif record.service_version:
+        raise ValueError(f"it lacks the service of task {task.id}")
+    return task
 
 
 def _put(stream: BinaryIO, data: bytes) -> None:

@@ -13,17 +13,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from orch_manager.releases.dependencies import UNCHECKED
+from orch_manager.releases.slots import takes_volumes
 from orch_manager.state.logins import unconverted_logins
 from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
-from orch_manager.store.old_services import OLD_FIELDS
+from orch_manager.store.old_services import OLD_FIELDS, may_have_only_waited
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.grants import drop_grants
 from orch_manager.upgrade.teams import convert_prefixes
 from orch_model.compatibility import SCHEMA_VERSION, schema_of
-from orch_model.services.modes import is_scheduled
+from orch_model.services.modes import is_scheduled, slot_of
 from orch_model.services.revisions import is_waiting
-from orch_proto.objects_pb2 import Cluster, Secret, Service, VolumeCopy
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUPERSEDED, Cluster, Secret, Service, Task, VolumeCopy
 
 Conversion = Callable[[Transaction], None]
 
@@ -66,8 +67,23 @@ def _drop_old_service_fields(transaction: Transaction) -> None:
         if is_waiting(service):  # 0.1.0 stored no reason
             edited.wait.message = UNCHECKED
             edited.wait.accepts_stable = is_scheduled(service)
+        tasks = transaction.find(Task, service_id=service.id)
+        if may_have_only_waited(service):
+            if tasks or service.previous.spec.idle_after_ms:
+                edited.stable_revision = service.previous.number
+            else:
+                edited.previous.outcome = RELEASE_OUTCOME_SUPERSEDED
+        _note_lost_slots(edited, tasks)
         if edited != service:
             transaction.update(edited)
+
+
+def _note_lost_slots(service: Service, tasks: Sequence[Task]) -> None:
+    """0.1.0 did not store whose volumes a candidate had taken over. The newest task of each slot shows it."""
+    newest = {slot_of(task): task for task in sorted(tasks, key=lambda task: task.meta.created_at_unix_ms)}
+    for slot, task in newest.items():
+        if task.spec_version > service.previous.spec_version and takes_volumes(slot, service):
+            service.previous.lost_slots.append(str(slot))
 
 
 #: For each schema version, the conversions that lead to it from the version before, in order.

@@ -1,5 +1,7 @@
 """A log record holds only what the state does not have yet, and every manager rebuilds the whole object from it."""
 
+import io
+
 import pytest
 
 from orch_manager.state.task_states import new_task
@@ -69,3 +71,20 @@ def test_a_task_keeps_its_spec_while_its_service_changes(
     write(store, lambda tx: [tx.stage(item) for item in items])
     assert stored(store, task) == task
     assert stored(store, edited) == edited
+
+
+def test_the_log_and_snapshots_have_the_spec_of_each_revision_once(store: Store) -> None:
+    """A task of a forgotten revision or service keeps its own."""
+    first, second = store.all(Service)[0], with_image(store, "web:2")
+    second.previous.spec.CopyFrom(first.spec)
+    write(store, lambda tx: tx.update(second))
+    owners = (first, second, with_image(store, "web:0"), service("gone", "gone"))
+    tasks = [new_task(owner, 1, task_id=f"t{number}", now_ms=1) for number, owner in enumerate(owners)]
+    assert [write(store, create(task)) > 1000 for task in tasks] == [False, False, True, False]
+    assert [task.spec for task in store.all(Task)] == [task.spec for task in tasks]
+
+    stream, restored = io.BytesIO(), Store(no_engine)
+    store.snapshot()(stream)
+    assert stream.getvalue().count(b"x" * 1000) == 5  # the template and the label of two revisions, and web:0
+    restored.restore(io.BytesIO(stream.getvalue()))()
+    assert restored.all(Task) == store.all(Task)
