@@ -23,12 +23,13 @@ import pytest
 from cluster import playground_driver
 from cluster.node_registry import busybox_image
 from cluster.old_release import OLD_VERSION, OldHosts
-from cluster.playground_driver import Playground, Result, on_node, task_processes, unique_subnet, wait_for
+from cluster.playground_driver import Playground, Result, is_up, on_node, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from cluster.web_clients import Site
 from orch_agent.daemon.upgrade import network_process_ids
 from orch_model.compatibility import SCHEMA_VERSION
-from orch_proto.objects_pb2 import Node
+from orch_model.services.revisions import has_fallback, is_stable
+from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening
@@ -79,6 +80,33 @@ services:
     volumes: ["/etc/passwd:/users:ro"]
     deploy: {mode: global, restart_policy: {delay: 0s}, resources: {limits: {memory: 32M}}}
 """
+#: Stacks whose second release is unfinished during the upgrade. Their commands see the version.
+UNFINISHED_STACKS = {
+    "canary": """
+services:
+  web:
+    <<: *program
+    deploy: {replicas: 2, update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}
+    x-orch: {canary: {replicas: 1}}
+""",
+    "paused": """
+services:
+  web:
+    <<: *program
+    deploy: {replicas: 2, update_config: {monitor: 1s, delay: 20s}}
+""",
+    "waiting": """
+services:
+  migrate:
+    <<: *program
+    command: [sh, -c, "test $$VERSION = 1"]
+    deploy: {mode: replicated-job, restart_policy: {condition: none}}
+  web:
+    <<: *program
+    depends_on: {migrate: {condition: service_completed_successfully}}
+    deploy: {replicas: 2, update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}
+""",
+}
 READ_BACKUP = """
 import sys, time
 from orch_manager.restore import restore
@@ -202,6 +230,53 @@ def add_deployers(playground: Playground) -> None:
     playground.orch("cluster", "update", "--deny=host-pid")
     as_user(playground, "ci", "deploy", "--name=shop-eu", playground.file(TEAM_STACK))
     playground.deploy("shop-ops", PRIVILEGED_STACK, "--grant")
+
+
+def release(playground: Playground, name: str, version: int, *options: str, ok: bool = True) -> Result:
+    program = {"image": "test:1", "stop_signal": "KILL", "environment": {"VERSION": version}}
+    return playground.deploy(
+        name, f"x-program: &program {json.dumps(program)}{UNFINISHED_STACKS[name]}", *options, ok=ok
+    )
+
+
+def versions(playground: Playground, name: str) -> list[int]:
+    tasks = playground.wait_running(f"{name}_web", 2)
+    return sorted(int(task.spec.container.env[0].removeprefix("VERSION=")) for task in tasks)
+
+
+def begin_releases(playground: Playground) -> None:
+    """Leaves a canary that awaits promotion, a paused update, and a candidate whose migration has failed."""
+    for name in UNFINISHED_STACKS:
+        release(playground, name, 1)
+    assert "awaits promotion" in str(release(playground, "canary", 2))
+    release(playground, "paused", 2, "--detach")
+    wait_for(lambda: versions(playground, "paused") == [1, 2], "the first batch")
+    playground.orch("service", "pause", "paused_web")
+    assert release(playground, "waiting", 2, ok=False).status
+
+
+def release_tasks(playground: Playground) -> list[Task]:
+    return [task for task in playground.tasks() if task.service_name.partition("_")[0] in UNFINISHED_STACKS]
+
+
+def finish_releases(playground: Playground) -> None:
+    """The releases are where the old version has left them, and can go on or back."""
+    assert [versions(playground, name) for name in UNFINISHED_STACKS] == [[1, 2], [1, 2], [1, 1]]
+    services = playground.services()
+    assert all(has_fallback(services[f"{name}_web"]) for name in UNFINISHED_STACKS)
+    assert services["paused_web"].update_status.paused_by
+    assert services["waiting_web"].wait.service == "waiting_migrate"
+    serving = task_processes(playground.running("waiting_web"))
+
+    playground.orch("service", "resume", "--detach", "paused_web")
+    playground.orch("service", "promote", "canary_web")
+    assert versions(playground, "canary") == [2, 2]
+    playground.orch("service", "rollback", "canary_web")
+    assert versions(playground, "canary") == [1, 1]
+    playground.orch("stack", "rollback", "waiting")
+    assert is_stable(playground.services()["waiting_web"])
+    assert task_processes(playground.running("waiting_web")) == serving
+    wait_for(lambda: versions(playground, "paused") == [2, 2], "the resumed update", 60)
 
 
 def check_preview(playground: Playground, hosts: OldHosts) -> None:
@@ -347,9 +422,12 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str, monkeypatch
             deploy_private_images(playground, stack, busybox)
             check_pull(playground, "before")
             add_deployers(playground)
+            begin_releases(playground)
         check_preview(playground, hosts)
         assert {node.description.engine.version for node in nodes(playground).values()} == {OLD_VERSION}
         before = task_processes([*playground.wait_running("app_web", 4), *playground.wait_running("app_proxied", 1)])
+        unfinished = release_tasks(playground)
+        before |= task_processes(filter(is_up, unfinished))
         since, old_helpers = ready_since(playground), helpers(playground)
 
         with uninterrupted_traffic(playground):
@@ -382,8 +460,10 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str, monkeypatch
             follow_advice(playground)
 
         assert task_processes(playground.running()) == before, playground.log_tail(100)
+        assert {task.id for task in release_tasks(playground)} == {task.id for task in unfinished}
         assert ready_since(playground) == since
         assert len(helpers(playground) - old_helpers) == 2
+        finish_releases(playground)
         check_pull(playground, "after")
         assert "upgrade" not in playground.orch("status", ok=False).stdout
         check_healing(playground)
