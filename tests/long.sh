@@ -8,14 +8,14 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source tests/groups.sh
 
-usual_parts=(unit simulation fuzz node gateway web journeys cluster routes volumes load etcd versions faults)
+usual_parts=(unit simulation fuzz node gateway web journeys cluster releases routes volumes load etcd versions faults)
 all_parts=("${usual_parts[@]}" soak guest)
 
 on_two_cores=(--numprocesses 2 --dist worksteal)
 routes=(tests/cluster/test_route*.py)
 volumes=(tests/cluster/test_volume*.py)
 load=(tests/cluster/test_{load,network_soak}.py)
-in_other_parts=("${routes[@]}" "${volumes[@]}" "${load[@]}" tests/cluster/test_soak.py)
+in_other_parts=("${routes[@]}" "${volumes[@]}" "${load[@]}" tests/cluster/test_{careful_releases,soak}.py)
 # The engine matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
 engine_dependent=(
   tests/cluster/test_{address_change,client_failover,consensus,disaster_recovery,kills,node_failure,power_loss}.py
@@ -34,6 +34,10 @@ run_part() {
     cluster)
       if command -v micromamba >/dev/null; then fetch_image_packages; fi
       root_group cluster tests/cluster "${in_other_parts[@]/#/--ignore=}" --tier long ;;
+    releases)
+      fetch_image_packages debian
+      group alembic fetch_alembic /var/cache/orch-tests/alembic
+      alone releases tests/cluster/test_careful_releases.py --tier long ;;
     routes) root_group routes "${routes[@]}" --tier long --dist worksteal ;;
     volumes) root_group volumes "${volumes[@]}" --tier long --dist worksteal ;;
     load) alone load "${load[@]}" --tier long ;;
@@ -71,6 +75,8 @@ alone() { wrapper=tests/isolated.sh test_group "$@" --numprocesses 1; }
 fetch_image_packages() {
   group "image packages" tests/cluster/official_images/fetch-packages.sh /var/cache/orch-tests/official-images "$@"
 }
+
+fetch_alembic() { [ -d "$1" ] || python -m pip install --quiet --target "$1" alembic pg8000; }
 
 parts=()
 while [ $# -gt 0 ] && [ "$1" != -- ]; do

@@ -80,6 +80,18 @@ class Site:
         return result.stdout
 
 
+@dataclass(frozen=True)
+class PublishedPort:
+    """A port of one node that takes plain HTTP."""
+
+    host: str
+    address: str
+    port: int
+
+    def connect(self) -> socket.socket:
+        return socket.create_connection((self.address, self.port), TIMEOUT_S)
+
+
 def _serial(connection: ssl.SSLSocket) -> str:
     return str((connection.getpeercert() or {})["serialNumber"])
 
@@ -87,14 +99,15 @@ def _serial(connection: ssl.SSLSocket) -> str:
 class Connection(http.client.HTTPConnection):
     """A persistent connection. After an error or a response that closes it, the next request opens another."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site | PublishedPort) -> None:
         super().__init__(site.host)
         self._site = site
         self.serial = ""
 
     def connect(self) -> None:
         self.sock = self._site.connect()
-        self.serial = _serial(self.sock)
+        if isinstance(self.sock, ssl.SSLSocket):
+            self.serial = _serial(self.sock)
 
     def post(self, path: str = "/", body: bytes = b"x", headers: dict[str, str] | None = None) -> Response:
         try:
@@ -134,6 +147,8 @@ class Tally:
     serials: dict[str, set[str]] = field(default_factory=dict)
     #: The time of day, the site, and what happened.
     failures: list[str] = field(default_factory=list)
+    #: By the monotonic clock.
+    last_failure_s: float = 0.0
     slowest_s: float = 0.0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -154,7 +169,7 @@ class Tally:
 
 @contextmanager
 def posting(
-    sites: Iterable[Site], *, pause_s: float = 0.01, work_ms: int = 10, reconnect: bool = False
+    sites: Iterable[Site | PublishedPort], *, pause_s: float = 0.01, work_ms: int = 10, reconnect: bool = False
 ) -> Iterator[Tally]:
     """Runs one client for each site during a block, and a little before and after. Any status but 200 is a failure.
 
@@ -167,7 +182,7 @@ def posting(
     sites = list(sites)
     tally, over = Tally(len(sites)), threading.Event()
 
-    def request(site: Site, connection: Connection) -> None:
+    def request(site: Site | PublishedPort, connection: Connection) -> None:
         started_s = time.monotonic()
         try:
             response = connection.post(headers={"Sleep": str(work_ms)})
@@ -178,12 +193,13 @@ def posting(
         with tally.lock:
             tally.slowest_s = max(tally.slowest_s, took_s)
             if failure:
+                tally.last_failure_s = started_s + took_s
                 tally.failures.append(f"{time.strftime('%T')} {site.host} at {site.address}: {failure}, {took_s:.2f} s")
             else:
                 tally.by_version[response.headers["Version"]] += 1
                 tally.serials.setdefault(site.host, set()).add(connection.serial)
 
-    def client(index: int, site: Site) -> None:
+    def client(index: int, site: Site | PublishedPort) -> None:
         with closing(Connection(site)) as connection:
             over.wait(pause_s * index / len(sites))
             while not over.is_set():
