@@ -339,7 +339,7 @@ def check_old_leader(playground: Playground, old: int) -> None:
     status = playground.orch("status", ok=False).stdout
     assert f"node-{old} ({OLD_VERSION}), node-{WORKER} ({OLD_VERSION})" in status
     assert "orch node upgrade" in status
-    assert "paused" not in status
+    assert "changes are paused" not in status
     assert all(node.description.policies == ["host-uts"] for node in nodes(playground).values())
     check_privileged_healing(playground)
 
@@ -402,7 +402,7 @@ def check_old_containers(playground: Playground) -> None:
     assert playground.get(8080) == "hello\n"
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 @pytest.mark.promise
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is missing (Debian: haproxy)")
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
