@@ -21,6 +21,7 @@ from cluster.migrating_app import build_images
 from cluster.playground_driver import ORCH, Playground, Result, unique_subnet, wait_for
 from cluster.shared_playgrounds import running_playground
 from cluster.web_clients import PublishedPort, Site, Tally, posting
+from orch_cli.errors import EXIT_ERROR, EXIT_ROLLED_BACK
 from orch_model.services.releases import UNFINISHED
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED
 from orch_proto.types_pb2 import TASK_STATE_RUNNING, UPDATE_STATE_ROLLBACK_COMPLETED
@@ -157,7 +158,7 @@ def test_a_crashing_release(shop: Playground) -> None:
     """It is rolled back, and the old version serves on the new schema."""
     with losing_no_request(shop, then_serves=FIRST):
         result = deploy(shop, release(tag="2", fault="crashes"), ok=False)
-        assert result.status == 1, result
+        assert result.status == EXIT_ROLLED_BACK, result
     assert shop.services()["shop_web"].update_status.state == UPDATE_STATE_ROLLBACK_COMPLETED
     assert query(shop, "TABLE alembic_version") == "schema2"
 
@@ -167,9 +168,8 @@ def test_a_failed_migration(shop: Playground) -> None:
     before = {task.id for task in shop.tasks("shop_web")}
     with losing_no_request(shop, then_serves=FIRST):
         result = deploy(shop, release(tag="bad-migration"), ok=False)
-        assert result.status == 1, result
-    logs = shop.orch("logs", "shop_migrate")
-    assert "contains null values" in logs.stdout + logs.stderr
+        assert result.status == EXIT_ERROR, result
+    assert "contains null values" in result.stderr, result
     assert {task.id for task in shop.tasks("shop_web")} == before
 
 
@@ -177,7 +177,7 @@ def test_a_crashing_rename(shop: Playground) -> None:
     """The service of the old name keeps the host and the port."""
     with losing_no_request(shop, then_serves=FIRST):
         result = deploy(shop, release(name="site", fault="crashes"), ok=False)
-        assert result.status == 1, result
+        assert result.status == EXIT_ERROR, result
         assert "this release crashes" in result.stdout + result.stderr, result
 
 

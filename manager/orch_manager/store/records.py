@@ -64,9 +64,10 @@ def rebuild(change: StoreChange, part: Any, old: StoreObject | None) -> StoreObj
 
 def leave_out_inherited(change: StoreChange, service: Service) -> None:
     """Takes out of a task's record what equals a part of its service, as the record will find that."""
-    for field, value in change.object.task.ListFields():
+    part: Any = change.object.task
+    for field, value in part.ListFields():
         if field.number in _INHERITED and _INHERITED[field.number](service) == value:
-            change.object.task.ClearField(field.name)
+            part.ClearField(field.name)
             change.inherited_fields.append(field.number)
             change.service_version = service.meta.version_index
 
