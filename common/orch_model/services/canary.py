@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import posixpath
+
 from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
 from orch_model.volumes.drivers import stores_data_on_node
@@ -47,6 +49,13 @@ def written_volume(spec: ServiceSpec) -> str:
     """Returns the name of a volume on the node that a service's tasks can write to, or an empty string."""
     mounts = (mount for mount in spec.task.container.mounts if not mount.read_only)
     return next((mount.source for mount in mounts if stores_data_on_node(mount)), "")
+
+
+def written_sources(spec: ServiceSpec) -> set[str]:
+    """Returns the named volumes of any kind, and the paths on the host, that a service's tasks can write to."""
+    kinds = types.MOUNT_TYPE_VOLUME, types.MOUNT_TYPE_BIND
+    mounts = (mount for mount in spec.task.container.mounts if mount.type in kinds and not mount.read_only)
+    return {posixpath.normpath(mount.source) for mount in mounts if mount.source}
 
 
 def canary_count(service: Service, replicas: int) -> tuple[int, bool]:

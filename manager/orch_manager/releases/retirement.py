@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import accumulate
 
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
@@ -12,14 +14,14 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.network.published_ports import protocol_name
-from orch_model.services.canary import exclusive_volume
-from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.canary import exclusive_volume, written_sources
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
 from orch_model.services.pods import keeps_partner, partner_of, pod_version
-from orch_model.services.revisions import has_fallback
+from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST
+from orch_proto.types_pb2 import PUBLISH_MODE_HOST
 
 _ROUTE_PORTS = "ports 80 and 443"
 
@@ -45,10 +47,11 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         if has_fallback(service) and not keeps_partner(service) and exclusive_volume(service.spec):
             single_writers[partner_of(service.previous.spec.task)] = service
         # What two services have shared before, they can go on sharing.
-        before = _exclusive_uses((reader.get(Service, service.id) or Service()).spec)
+        before = _present_uses(reader.get(Service, service.id))
         successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
         if service.spec.endpoint.routes:
             successors[_ROUTE_PORTS] = "the cluster's proxy"
+    ordered = sorted(f"{use}/" for use in successors)
     reasons: dict[str, str] = {}
     for service in pruned:
         held = _exclusive_uses(service.spec)
@@ -63,11 +66,26 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
             held.discard(_place_in_pod(partner))  # it stays in the old pods, and its successor joins the new ones
         if sharer := single_writers.get(name_of(service)):
             reasons[service.id] = f"{name_of(sharer)} leaves its pod with volume {exclusive_volume(sharer.spec)}"
-        if use := min(held & successors.keys(), default=""):
+        if use := min(_clashes(held, successors, ordered), default=""):
             reasons[service.id] = f"{successors[use]} takes over {use}"
             for member in pod_services(reader, service):
                 reasons.setdefault(member.id, f"it is in a pod with {name_of(service)}")
     return reasons
+
+
+def _present_uses(service: Service | None) -> set[str]:
+    """Leaves out what only a stopped service, or a revision that has yet to start, would use."""
+    if service is None or (desired_tasks(service) == 0 and not service.idle_since_unix_ms and not is_job(service)):
+        return set()
+    return _exclusive_uses(service.previous.spec if is_waiting(service) and not is_stable(service) else service.spec)
+
+
+def _clashes(held: Iterable[str], wanted: Container[str], ordered: Sequence[str]) -> Iterator[str]:
+    """Yields wanted uses that are held, or are directories above or below one. `ordered` has each with a final "/"."""
+    for use in held:
+        index = bisect_left(ordered, f"{use}/")
+        yield from (each[:-1] for each in ordered[index : index + 1] if each.startswith(f"{use}/"))
+        yield from (above for above in accumulate(use.split("/"), "{}/{}".format) if above in wanted)
 
 
 def _place_in_pod(partner: str) -> str:
@@ -76,10 +94,7 @@ def _place_in_pod(partner: str) -> str:
 
 def _exclusive_uses(spec: ServiceSpec) -> set[str]:
     """Names what a service cannot share with its successor."""
-    uses = set()
-    for mount in spec.task.container.mounts:
-        if mount.type in (MOUNT_TYPE_VOLUME, MOUNT_TYPE_BIND) and mount.source and not mount.read_only:
-            uses.add(f"volume {mount.source}")
+    uses = {f"volume {source}" for source in written_sources(spec)}
     for port in spec.endpoint.ports:
         if port.mode == PUBLISH_MODE_HOST and port.published_port:
             uses.add(f"host port {port.published_port}/{protocol_name(port.protocol)}")
