@@ -89,6 +89,11 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
     return None
 
 
+def is_abandoned(service: Service) -> bool:
+    """Returns whether a wait is that of a retiring service's candidate. It stays: the migration may be pruned too."""
+    return service.is_retiring and not is_stable(service) and not service.wait.accepts_stable
+
+
 def _stable_revision_meets(dependency: Dependency, other: Service, slots: Readiness) -> bool:
     if not has_fallback(other):
         return False
