@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from orch_manager.state import task_states
-from orch_model.services.canary import canary_count, exclusive_volume, has_canary
+from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources
 from orch_model.services.modes import Slot, is_job, monitor_ms
 from orch_model.services.pods import keeps_partner
 from orch_model.services.releases import effective_config, has_candidate
@@ -31,6 +31,7 @@ from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (
     HEALTH_STATE_HEALTHY,
     RESTART_CONDITION_NONE,
+    UPDATE_ORDER_START_FIRST,
     UPDATE_STATE_PAUSED,
     UPDATE_STATE_UPDATING,
 )
@@ -119,9 +120,11 @@ def is_lost(slot: Slot, service: Service) -> bool:
 def takes_volumes(slot: Slot, service: Service) -> bool:
     """Returns whether a new task of the latest revision makes a slot one that `is_lost`."""
     is_new_program = has_fallback(service) and service.spec_version != service.previous.spec_version
-    return (
-        is_new_program and not is_job(service) and bool(exclusive_volume(service.spec)) and not is_lost(slot, service)
-    )
+    if not is_new_program or is_job(service) or service.spec.update.order == UPDATE_ORDER_START_FIRST:
+        return False
+    # A canary may share a bind mount or a network volume with the stable task of its slot.
+    is_writer = exclusive_volume(service.spec) if has_canary(service) else written_sources(service.spec)
+    return bool(is_writer) and not is_lost(slot, service)
 
 
 def is_recent(task: Task, service: Service) -> bool:

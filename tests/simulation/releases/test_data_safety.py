@@ -1,0 +1,95 @@
+"""A release starts no program on data that it does not suit."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from google.protobuf import text_format
+
+from orch_manager.state import task_states
+from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import ServiceSpec
+from simulation.cluster import service, stack
+from simulation.shop_rig import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, roll_back
+from simulation.virtual_time import run
+
+pytestmark = pytest.mark.promise
+AFTER_GATE = 'depends_on {service: "shop_gate" required: true}'
+
+
+def single(name: str, fields: str = "", replicas: int = 1) -> ServiceSpec:
+    spec = service(name, replicas)
+    spec.update.max_failure_ratio = 0
+    return text_format.Merge(fields, spec)
+
+
+def bind(path: str) -> str:
+    return f'task {{container {{mounts {{type: MOUNT_TYPE_BIND source: "{path}" target: "/data"}}}}}}'
+
+
+def running(cluster: Cluster, name: str) -> list[list[str]]:
+    """Returns the environment of each running task of a service."""
+    tasks = (task for task in cluster.store.all(Task) if task.id in cluster.running())
+    return [list(task.spec.container.env) for task in tasks if task.service_name == f"shop_{name}"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "was_stopped"),
+    [(VOLUME, VOLUME, True), (bind("/srv/db"), bind("/srv/db/"), False), (bind("/srv/db/16"), bind("/srv/db"), False)],
+    ids=["stopped successor", "trailing slash", "parent directory"],
+)
+def test_a_pruned_writer_stops_first(old: str, new: str, *, was_stopped: bool) -> None:
+    async def scenario() -> None:
+        async with deployed(stack(single("blue", old), *[single("green", new, 0)] * was_stopped)) as cluster:
+            await cluster.deploy(stack(single("green", new), single("gate", NOWHERE)))
+            assert (running(cluster, "blue"), running(cluster, "green")) == ([], [[]])
+
+    run(scenario())
+
+
+def test_a_retiring_service_does_not_start_its_candidate() -> None:
+    """The migration that the candidate has waited for is pruned too, and has never run."""
+
+    async def scenario() -> None:
+        waiting = stack(single("web", V2 + AFTER_GATE), single("gate", NOWHERE))
+        async with deployed(stack(single("web")), waiting, stack(single("site", NOWHERE))) as cluster:
+            assert running(cluster, "web") == [[]]
+            await cluster.deploy(stack(single("web", V2 + AFTER_GATE), single("gate")))
+            assert running(cluster, "web") == [["V=2"]]
+
+    run(scenario())
+
+
+def test_a_skipped_migration_does_not_run_while_the_next_one_waits() -> None:
+    once = "task {restart {condition: RESTART_CONDITION_NONE}}"
+
+    async def scenario() -> None:
+        async with deployed(stack(single("migrate", once))) as cluster:
+            for agent in cluster.agents:
+                agent.end_programs(task_states.COMPLETE)
+            await asyncio.sleep(15)
+            await cluster.deploy(stack(single("migrate", once + V2)))
+            await roll_back(cluster, 1)
+            assert running(cluster, "migrate") == []
+            await cluster.deploy(stack(single("migrate", once + V3 + AFTER_GATE), single("gate", NOWHERE)))
+            assert running(cluster, "migrate") == []
+            await cluster.deploy(stack(single("migrate", once + V3 + AFTER_GATE), single("gate")))
+            assert running(cluster, "migrate") == [["V=3"]]
+
+    run(scenario())
+
+
+def test_an_old_database_does_not_return_to_a_bind_mount() -> None:
+    async def scenario() -> None:
+        async with deployed(stack(single("web", bind("/srv/db")))) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.deploy(stack(single("web", bind("/srv/db") + BROKEN)))
+            for replicas in (0, 1):
+                await cluster.scale("shop_web", replicas)
+                await asyncio.sleep(15)
+            assert running(cluster, "web") == []
+            await cluster.roll_back()
+            assert running(cluster, "web") == [[]]
+
+    run(scenario())
