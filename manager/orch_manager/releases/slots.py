@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -114,7 +115,14 @@ def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], repl
 
 def is_lost(slot: Slot, service: Service) -> bool:
     """Returns whether a candidate has taken over the volumes of a slot."""
-    return str(slot) in service.previous.lost_slots
+    lost = service.previous.lost_slots
+    index = bisect_left(lost, str(slot))
+    return index < len(lost) and lost[index] == str(slot)
+
+
+def note_lost(slot: Slot, edited: Service) -> None:
+    """Makes a slot of an editable service one that `is_lost`. The list is sorted, since every slot is looked up."""
+    insort(edited.previous.lost_slots, str(slot))
 
 
 def takes_volumes(slot: Slot, service: Service) -> bool:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 from google.protobuf import text_format
 
+from orch_manager.releases.slots import is_lost, note_lost
 from orch_manager.state import task_states
-from orch_proto.objects_pb2 import Task
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from simulation.cluster import service, stack
 from simulation.shop_rig import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, roll_back
@@ -93,3 +96,12 @@ def test_an_old_database_does_not_return_to_a_bind_mount() -> None:
             assert running(cluster, "web") == [[]]
 
     run(scenario())
+
+
+def test_many_lost_slots_do_not_stall_the_leader() -> None:
+    edited, slots = Service(), range(1, defaults.MAX_REPLICAS)
+    for slot in slots:
+        note_lost(slot, edited)
+    started_s = time.thread_time()
+    assert [slot for slot in range(defaults.MAX_REPLICAS + 1) if is_lost(slot, edited)] == list(slots)
+    assert time.thread_time() - started_s < 1

@@ -17,7 +17,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.releases.pods import added_sharers, as_given_up, rollback_obstacle, rollout_members
 from orch_manager.releases.rollback import with_automatic_rollback
-from orch_manager.releases.slots import is_lost, takes_volumes
+from orch_manager.releases.slots import is_lost, note_lost, takes_volumes
 from orch_manager.releases.stack_outcomes import set_outcome
 from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
@@ -79,7 +79,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
         for member in rollout_members(transaction, transaction.edit(Service, service.id)):
             if has_fallback(member) and not is_lost(action.slot, member):
                 edited = copy_of(member)
-                edited.previous.lost_slots.append(str(action.slot))
+                note_lost(action.slot, edited)
                 transaction.stage(edited)
     task = task_states.new_task(service, action.slot, task_id=task_id, now_ms=transaction.now_unix_ms)
     task.desired_state = action.desired_state
