@@ -543,3 +543,36 @@ async def test_an_automatic_rollback_evades_no_limit_and_no_allowance(world: Wor
         await world.allow("evil")
     await asyncio.sleep(120)
     assert [*world.routes("evil_web")] == first.split(", ")
+
+
+async def deploy_pinned(world: World, **parts: str) -> None:
+    """Keeps the digests, so that no service looks changed before its image is resolved."""
+    request = world.request("evil", **parts)
+    request.resolve_image = "changed"
+    await world.call("ApplyStack", request, EVIL)
+
+
+@pytest.mark.promise
+@simulated
+async def test_routes_that_are_kept_for_another_services_change_count(world: World) -> None:
+    """Only increases are refused, so a team could otherwise double its hosts again and again."""
+    first, second = (", ".join(f"h{n}.{name}.test" for n in range(defaults.TEAM_HOSTS)) for name in "ab")
+    restarts = "depends_on: {side: {condition: service_started, restart: true}}"
+    await world.allow("evil", "*.test")
+    pauses = "deploy: {update_config: {failure_action: pause}}"
+    for own, other in ((f"{pauses}, {restarts}", ""), (pauses, "network_mode: 'service:web'")):
+        await deploy_pinned(world, web=web(first, own), side=f"{{image: 'web:1', {other}}}")
+        await world.settle()
+        with pytest.raises(PermissionDenied, match="hosts in total"):
+            await deploy_pinned(world, web=web(second, own), side=f"{{image: 'web:2', {other}}}")
+
+
+@pytest.mark.promise
+@simulated
+async def test_a_route_that_moves_counts_for_both_services(world: World) -> None:
+    routes = ", ".join(f"a.test/{n}" for n in range(256))
+    count = f"deploy: {{replicas: {defaults.TEAM_SERVERS // 256}, update_config: {{failure_action: pause}}}}"
+    await world.allow("evil", "*.test")
+    await deploy_pinned(world, web=web(routes, count))
+    with pytest.raises(PermissionDenied, match="routes times tasks"):
+        await deploy_pinned(world, web=web("", count), site=web(routes, count))

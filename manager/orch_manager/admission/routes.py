@@ -106,11 +106,11 @@ def _check_totals(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], request: RequestContext, what: str
 ) -> None:
     """Leaves room for other stacks in the CA's rate limits and in the proxy. Only increases are checked."""
-    written = {spec.annotations.name: _load(reader, spec, current) for spec, current in writes}
+    written = {spec.annotations.name: _load(reader, spec, current, request) for spec, current in writes}
     if not any(routes for routes, _ in written.values()):
         return
     stored = {
-        item.spec.annotations.name: _load(reader, item.spec, item)
+        item.spec.annotations.name: _load(reader, item.spec, item, request)
         for item in reader.find(Service, team=request.team)
         if not item.pending_delete
     }
@@ -130,7 +130,9 @@ def _check_totals(
             raise PermissionDenied(what, reason, "remove some first", denial=Denial.QUOTA)
 
 
-def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tuple[set[tuple[str, str]], int]:
+def _load(
+    reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext
+) -> tuple[set[tuple[str, str]], int]:
     """Returns a service's hosts and paths, with those that it keeps or a rollback could restore, and its tasks."""
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
@@ -138,7 +140,9 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> tu
     tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
     routes = [route for each in specs for route in each.endpoint.routes]
     if current is not None:
-        routes += held_routes(current) if needs_new_tasks(current.spec, spec) else routes_among(current.entrances)
+        # In a deploy, another service may restart this one, renew its pod or take over its routes.
+        may_keep = request.stack or needs_new_tasks(current.spec, spec)
+        routes += held_routes(current) if may_keep else routes_among(current.entrances)
     return {(route.host, route.path) for route in routes}, tasks
 
 
