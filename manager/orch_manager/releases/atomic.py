@@ -8,6 +8,7 @@ from orch_manager.releases.stack_versions import UNSUCCESSFUL
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
+from orch_model.services.pods import partner_of
 from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, request_failure, version_has_run
 from orch_model.services.revisions import is_waiting
 from orch_model.services.verdict import last_exit
@@ -48,14 +49,20 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
         status = service.update_status
         return status.state in PAUSED or (status.state in ROLLBACK_STATES and status.started_at_unix_ms >= since_ms)
 
-    def blame(service: Service) -> tuple[bool, bool, bool]:
+    def last_crash(service: Service) -> Task | None:
+        failed = filter(task_states.has_failed, reader.find(Task, service_id=service.id))
+        return last_exit(task for task in failed if task.status.timestamp_unix_ms >= since_ms)
+
+    def blame(service: Service) -> tuple[bool, ...]:
         has_failed = service.outcome in UNSUCCESSFUL or is_stopped(service)
-        return has_failed, service.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS, not is_waiting(service)
+        # All members of a pod stop together, and the crash of a partner also ends its sharers.
+        has_crashed = has_failed and last_crash(service) is not None
+        is_first = has_crashed and not partner_of(service.spec.task)
+        is_unfinished = service.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS
+        return has_failed, has_crashed, is_first, is_unfinished, not is_waiting(service)
 
     service = max(filter(is_in_release, reader.find(Service, stack_id=stack.id)), key=blame, default=Service())
-    failed = filter(task_states.has_failed, reader.find(Task, service_id=service.id))
-    recent = (task for task in failed if task.status.timestamp_unix_ms >= since_ms)
-    task = last_exit(recent) or reader.get(Task, service.trial.task_id) or Task()
+    task = last_crash(service) or reader.get(Task, service.trial.task_id) or Task()
     if is_stopped(service):
         reason = service.update_status.message
     elif service.outcome in UNSUCCESSFUL:
