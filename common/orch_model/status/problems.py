@@ -180,7 +180,9 @@ def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> It
 
 def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[ClusterProblem]:
     """Yields the failed deploys that can be undone. For a first deploy, the problems of its services say it all."""
-    causes = {each.stack: each for each in reversed(services)}
+    keys = {each.key for each in services}
+    roots_first = sorted(services, key=lambda each: each.caused_by in keys)
+    causes = {each.stack: each for each in reversed(roots_first)}
     for stack in snapshot.stacks.values():
         name, version = stack.annotations.name, stack.current
         if version.atomic.refusal and not version_has_run(version) and not stack.pending_delete:

@@ -13,10 +13,10 @@ from orch_model.job_runs import active_run
 from orch_model.services.constraints import constraints_of
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
-from orch_model.services.pods import partner_of
-from orch_model.services.releases import fails_requests
+from orch_model.services.pods import partner_of, partners_of
+from orch_model.services.releases import PAUSED, fails_requests
 from orch_model.services.restart import uptime_ms
-from orch_model.services.revisions import is_waiting
+from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.runs import should_run
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.status import findings
@@ -47,6 +47,7 @@ def service_problems(
     checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *containers)]
     found = {check.name: check.problems() for check in checks}
     settled.update(check.service.id for check in checks if not found[check.name] and check.is_steady())
+    _link_paused_pods([check.service for check in checks], found)
     waiting = [check for check in checks if is_waiting(check.service) and not check.service.pending_delete]
     dependants: dict[str, list[_Check]] = {}
     for check in waiting:
@@ -61,6 +62,21 @@ def service_problems(
         following = dict.fromkeys(each for check, _ in blocked for each in dependants.get(check.name, ()))
         waiting = [check for check in following if check in undecided]
     return [problem for problems in found.values() for problem in problems]
+
+
+def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[ClusterProblem]]) -> None:
+    """Gives the pauses of a pod's members one cause: the problem of a member, or else the pause of its owner."""
+    paused = {each.spec.annotations.name: each.spec for each in services if each.update_status.state in PAUSED}
+    pods: dict[str, list[ClusterProblem]] = {}
+    for name, spec in paused.items():
+        owner = [name, *partners_of(spec, paused)][-1]
+        if found[name] and found[name][-1].key.endswith("/update"):
+            pods.setdefault(owner, []).append(found[name][-1])
+    for owner, pauses in pods.items():
+        first = min(pauses, key=lambda each: (not each.caused_by, each.name != owner))
+        for pause in pauses:
+            if pause is not first and not pause.caused_by:
+                found[pause.name][-1] = replace(pause, caused_by=first.caused_by or first.key)
 
 
 class _Check:
@@ -357,6 +373,9 @@ class _Check:
             "It starts by itself when the dependency is ready.",
             since_unix_ms=service.wait.since_unix_ms,
         )
+        if has_fallback(service) and (is_scheduled(service) or not is_job(service)):
+            advice = "The stable revision stays in use. The update starts by itself when the dependency is ready."
+            finding = replace(finding, summary="has an update that waits for a dependency", advice=advice)
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))
         if cause.caused_by and cause.key.endswith("/dependency"):  # a chain may be too long to nest

@@ -1,0 +1,75 @@
+"""A failed release is put down to the service that has failed, not to those that it holds up."""
+
+import asyncio
+
+import pytest
+
+from orch_proto.control_pb2 import ApplyStackRequest
+from orch_proto.objects_pb2 import Stack
+from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, RESTART_CONDITION_NONE
+from simulation.cluster import service, stack
+from simulation.pod_rig import member
+from simulation.reports import problems
+from simulation.shop_rig import deployed
+from simulation.virtual_time import run
+
+pytestmark = pytest.mark.promise
+
+
+def pod(broken: str = "") -> StackSpec:
+    members = member("web"), member("side", "web")
+    for spec in members:
+        spec.update.max_failure_ratio = 0
+        if spec.annotations.name == broken:
+            spec.task.container.env.append("BROKEN=1")
+    return stack(*members)
+
+
+@pytest.mark.parametrize("broken", ["shop_web", "shop_side"])
+def test_an_atomic_release_names_the_member_that_has_crashed(broken: str) -> None:
+    async def scenario() -> None:
+        async with deployed(pod()) as cluster:
+            await asyncio.sleep(6)
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=pod(broken), atomic_timeout_ms=60_000))
+            await asyncio.sleep(10)
+            failure = cluster.store.all(Stack)[0].history[0].atomic.failure
+            assert failure.service == broken
+            assert failure.task_id
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("broken", ["shop_web", "shop_side"])
+def test_a_paused_pod_has_one_cause(broken: str) -> None:
+    async def scenario() -> None:
+        async with deployed(pod()) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.apply(pod(broken))
+            await asyncio.sleep(10)
+            assert [each.name for each in problems(cluster).values() if not each.caused_by] == [broken]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("name", ["app", "web"])
+def test_a_failed_migration_holds_up_only_the_update(name: str) -> None:
+    async def scenario() -> None:
+        async with deployed(stack(service(name, 1))) as cluster:
+            await asyncio.sleep(6)
+            cluster.behaviour.broken_env = "BROKEN=1"
+            web, migrate = service(name, 1), service("migrate", 1)
+            web.task.container.env.append("V=2")
+            web.depends_on.add(
+                service="shop_migrate", required=True, condition=DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+            )
+            migrate.task.container.env.append("BROKEN=1")
+            migrate.task.restart.condition = RESTART_CONDITION_NONE
+            await cluster.apply(stack(web, migrate))
+            await asyncio.sleep(10)
+            found = problems(cluster)
+            assert "shop_migrate" in found["stack/shop/deploy"].cause
+            assert found[f"service/shop_{name}/dependency"].summary.startswith("has an update that waits")
+
+    run(scenario())
