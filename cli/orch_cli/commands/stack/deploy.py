@@ -190,7 +190,7 @@ async def _follow(
         _print_summary(progress, deployment, waiter.elapsed_s)
     await print_details(cluster, progress)
     if progress.outcome is not orch.Outcome.CONVERGED:
-        _explain(progress, name, waiter.timeout_s)
+        _explain(progress, deployment, waiter.timeout_s)
     elif (
         prune
         and not progress.awaiting_promotion
@@ -236,8 +236,9 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
     sys.stdout.flush()
 
 
-def _explain(progress: orch.Progress, stack: str, timeout_s: float) -> None:
+def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: float) -> None:
     """Prints why a deploy failed."""
+    stack = deployment.name
     what = f"the stack {stack} has not converged"
     advice = f"`orch status {stack}` shows what is wrong, and `orch stack ps {stack} --no-trunc` every task"
     if progress.outcome is orch.Outcome.TIMED_OUT:
@@ -245,6 +246,8 @@ def _explain(progress: orch.Progress, stack: str, timeout_s: float) -> None:
         advice = f"the deploy continues; {advice}"
     elif progress.outcome is orch.Outcome.ROLLED_BACK:
         what = f"the update of the stack {stack} did not succeed"
+        if deployment.is_atomic:  # after the rollback, `orch status` finds nothing wrong
+            advice = f"`orch stack history {stack}` records the failure"
         advice += "; correct the file and deploy again"
     elif progress.outcome is orch.Outcome.UNPLACEABLE:
         what = f"the stack {stack} cannot be placed"
