@@ -265,7 +265,7 @@ class ObjectApi:
             await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
             if kind is Service:
                 spec, image_warnings = await self._prepare_service(spec, current, request.logins, what)
-        origin = RequestOrigin(current_author())
+        origin = RequestOrigin(current_author(), is_rollback=request.rollback)
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
             old = transaction.get(kind, current.id)

@@ -136,6 +136,12 @@ def test_requests_are_grouped_into_deploys(
     assert (tracker.add("shop", RequestOrigin(request_fields[0]), *request_fields[1:]) is first) is is_same_deploy
 
 
+def test_a_deploy_does_not_overwrite_the_version_of_a_rollback() -> None:
+    tracker = SeriesTracker()
+    rollback = tracker.add("shop", RequestOrigin("dave", is_rollback=True), DeployStep.SERVICES, "web", 0)
+    assert tracker.add("shop", RequestOrigin("dave"), DeployStep.SERVICES, "migrate", 1) is not rollback
+
+
 @pytest.mark.slow
 def test_the_author_is_the_caller_in_every_kind_of_request(tmp_path: Path) -> None:
     """A user with a certificate cannot choose another name, and a local one cannot pass for such a user."""

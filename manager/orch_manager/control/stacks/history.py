@@ -76,6 +76,8 @@ class DeployStep(IntEnum):
     SECRETS = 2
     CONFIGS = 3
     SERVICES = 4
+    #: No deploy has this step, so the next one gets a version of its own.
+    ROLLBACK = 5
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -84,6 +86,7 @@ class RequestOrigin:
 
     #: See `current_author`.
     author: str
+    is_rollback: bool = False
 
 
 @dataclass(slots=True)
@@ -114,6 +117,7 @@ class SeriesTracker:
         """Adds a request to its series unless it is already there, and returns the series."""
         oldest_ms = now_ms - defaults.STACK_VERSION_GAP_MS
         self._open = {key: series for key, series in self._open.items() if series.last_unix_ms >= oldest_ms}
+        step = DeployStep.ROLLBACK if request.is_rollback else step
         series = self._open.get((stack_id, request.author))
         if series is None or step < series.step or series.requests.get(object_id, request) is not request:
             series = self._open[stack_id, request.author] = RequestSeries()
