@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from orch_proto.control_pb2 import ApplyStackRequest
-from orch_proto.objects_pb2 import Stack
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Stack
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, RESTART_CONDITION_NONE
+from simulation.client_rig import client
 from simulation.cluster import service, stack
 from simulation.pod_rig import member
 from simulation.reports import problems
@@ -71,5 +72,30 @@ def test_a_failed_migration_holds_up_only_the_update(name: str) -> None:
             found = problems(cluster)
             assert "shop_migrate" in found["stack/shop/deploy"].cause
             assert found[f"service/shop_{name}/dependency"].summary.startswith("has an update that waits")
+
+    run(scenario())
+
+
+def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
+    def release(broken: str = "") -> StackSpec:
+        front = member("front")
+        front.task.container.env.append(f"V={broken}")
+        front.depends_on.add(service="shop_web", required=True)
+        return stack(*pod(broken).services, front)
+
+    async def scenario() -> None:
+        async with deployed(release()) as cluster:
+            await asyncio.sleep(6)
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.apply(release("shop_web"))
+            await asyncio.sleep(5)
+            await client(cluster).services.rollback("shop_web")
+            await asyncio.sleep(10)
+            assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_ROLLED_BACK
+            assert [each.command for each in problems(cluster).values()] == ["orch stack rollback shop"]
+            assert (await client(cluster).stacks.rollback("shop")).restored_version == 1
+            await asyncio.sleep(10)
+            assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_SUCCEEDED
+            assert not problems(cluster)
 
     run(scenario())

@@ -244,6 +244,20 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     )
 
 
+def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
+    """Describes a candidate whose dependency has been rolled back."""
+    stack = snapshot.stack_name(service)
+    return Finding(
+        "dependency",
+        "has a new version that will not start",
+        f"it {service.wait.message}",
+        "Roll back the rest of the release, or deploy a corrected version.",
+        f"orch stack rollback {stack}" if stack else "",
+        since_unix_ms=service.wait.since_unix_ms,
+        caused_by=caused_by,
+    )
+
+
 def failing_requests(service: Service) -> Finding:
     """Describes a new version that has failed for its answers, and has not been rolled back."""
     stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)

@@ -26,7 +26,7 @@ from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, dur
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, WAIT_REASON_STOPPED_ROLLOUT, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
 from orch_support.text import counted
 
@@ -362,9 +362,10 @@ class _Check:
         if any(problem.key.endswith("/partner") for problem in found[self.name]):
             return None
         cause = next((problem for each in service.spec.depends_on for problem in found.get(each.service, ())), None)
-        if cause is None and self._follows_canary():
-            return None
-        if cause is None and self._now_ms - service.wait.since_unix_ms < defaults.STATUS_STARTING_MS:
+        if service.wait.reason == WAIT_REASON_STOPPED_ROLLOUT and service.wait.service in self._snapshot.rolled_back:
+            return self._problem(findings.stranded(self._snapshot, service, cause.key if cause else ""))
+        is_recent = self._now_ms - service.wait.since_unix_ms < defaults.STATUS_STARTING_MS
+        if cause is None and (is_recent or self._follows_canary()):
             return None
         finding = Finding(
             "dependency",

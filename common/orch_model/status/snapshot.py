@@ -9,6 +9,7 @@ from functools import cached_property
 from orch_model.events import failure_text
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
+from orch_model.services.releases import ROLLBACK_STATES
 from orch_model.services.slots import given_up_at_ms
 from orch_model.services.task_counts import down_nodes
 from orch_model.templates.placeholders import slot_name
@@ -40,6 +41,12 @@ class Snapshot:
     def service_names(self) -> frozenset[str]:
         """The names of all services."""
         return frozenset(service.spec.annotations.name for service in self.services.values())
+
+    @cached_property
+    def rolled_back(self) -> frozenset[str]:
+        """The names of the services whose last update was rolled back."""
+        found = (each for each in self.services.values() if each.update_status.state in ROLLBACK_STATES)
+        return frozenset(each.spec.annotations.name for each in found)
 
     @cached_property
     def groups(self) -> Mapping[str, Mapping[str, Task]]:

@@ -94,6 +94,15 @@ def is_abandoned(service: Service) -> bool:
     return service.is_retiring and not is_stable(service) and not service.wait.accepts_stable
 
 
+def is_stranded(service: Service, rolled_back: Service) -> bool:
+    """Returns whether a candidate waits for an update that has been rolled back, and so never starts."""
+    name = rolled_back.spec.annotations.name
+    needs_it = any(each.required and each.service == name for each in service.spec.depends_on)
+    return (
+        needs_it and not is_scheduled(rolled_back) and is_waiting(service) and bool(_held_rollout(rolled_back, service))
+    )
+
+
 def _stable_revision_meets(dependency: Dependency, other: Service, slots: Readiness) -> bool:
     if not has_fallback(other):
         return False

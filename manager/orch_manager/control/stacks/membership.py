@@ -7,6 +7,7 @@ from typing import Final
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.history import DeployStep, RequestOrigin, SeriesTracker, push_version
 from orch_manager.control.stacks.snapshots import amend, declaration, is_declared, snapshot
+from orch_manager.releases.dependencies import is_stranded
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
@@ -135,6 +136,10 @@ class StackMembership:
         stack.current.deployed_at_unix_ms = now_ms
         if stack.current.outcome != RELEASE_OUTCOME_ROLLED_BACK:
             stack.current.ClearField("outcome")
+        if request.is_rollback and isinstance(new, Service):
+            others = filter(is_in_release, transaction.find(Service, stack_id=stack.id))
+            if any(is_stranded(other, new) for other in others):
+                stack.current.outcome = RELEASE_OUTCOME_ROLLED_BACK
         amend(transaction, stack.current, new or item, is_removed=new is None)
         spec = stack.current.spec
         if new is None:
