@@ -10,6 +10,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
 from orch_model.devices import hardware_of
+from orch_model.ingress.entrances import served_ports
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
 from orch_model.services.moves import LEAVING, is_moving
@@ -118,7 +119,7 @@ class Invariants:
     def _ports(self, reader: StoreReader) -> None:
         taken: dict[tuple[int, int], str] = {}
         for service in reader.all(Service):
-            for port in service.endpoint.ports:
+            for port in served_ports(service):
                 before = taken.setdefault((port.protocol, port.published_port), service.id)
                 if before != service.id:
                     self.broken.append(f"services {before} and {service.id} both publish {port.published_port}")

@@ -41,7 +41,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     if is_job(service):
         edited.is_skipped = False
         edited = _with_changed_job(edited, service, now_ms)
-        if is_rollback:
+        if is_rollback and not edited.wait.accepts_stable:  # a scheduled run still needs its dependencies
             edited.ClearField("wait")
         return edited
     if effects.needs_new_tasks(service.spec, spec):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.job_runs import is_between_runs
+from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled
 from orch_model.services.pods import is_pod_release
@@ -77,6 +78,8 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
         other, slots = found
         if service.wait.accepts_stable and _stable_revision_meets(dependency, other, slots):
             continue
+        if service.wait.accepts_stable and _is_unproven_addition(other, service):
+            continue
         held = _held_rollout(other, service)
         if held and dependency.required:
             return held
@@ -109,6 +112,13 @@ def _stable_revision_meets(dependency: Dependency, other: Service, slots: Readin
     # Its task may have left the history, but the revision has succeeded.
     must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
     return must_complete or is_job(other) or desired_tasks(other) == 0 or bool(slots.stable[dependency.condition])
+
+
+def _is_unproven_addition(other: Service, job: Service) -> bool:
+    """Returns whether a job's program has run without this new service, which is usually a renamed dependency."""
+    if other.HasField("stable_revision") or not effects.is_same_program(job.previous.spec, job.spec):
+        return False
+    return all(each.service != other.spec.annotations.name for each in job.previous.spec.depends_on)
 
 
 def _held_rollout(other: Service, service: Service) -> Wait | None:

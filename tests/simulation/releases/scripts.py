@@ -42,6 +42,17 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(),
         Deploy("unplaceable"),
     ),
+    "renamed-dependency-stops-scheduled-job": (
+        Shape(schedule=True),
+        Deploy(),
+        Deploy("unplaceable", rename=True),
+        RunJob(),
+    ),
+    "new-leader-has-no-baseline": (
+        Shape(route=True, order="stop-first", failure_action="rollback"),
+        Deploy(),
+        Deploy("answers 500", atomic=True, unattended=True),
+    ),
     "canary-stops-scheduled-job": (Shape(canary=True, schedule=True), Deploy(), Deploy(), RunJob()),
     "rollback-waits-for-old-migration": (Shape(migration="job"), Deploy(), Deploy(), RollBackStack()),
     "route-leaves-before-successor-runs": (
