@@ -181,8 +181,10 @@ def _as_failure(progress: ServiceProgress, verdict: Verdict, evidence: Evidence)
         if crashed is None:
             return replace(failed, reason="its tasks keep crashing")
         return replace(failed, reason=_crash_reason(crashed), failing_task=crashed.id)
-    if progress.verdict is ServiceConvergence.CONVERGED:  # it has recovered, and the verdict is about to follow
-        return _as_undecided(progress, evidence)
+    if progress.verdict is ServiceConvergence.CONVERGED:
+        # If it has tasks, it has recovered, and the verdict is about to follow.
+        has_no_node = verdict.cause == objects.CAUSE_UNPLACED and not progress.desired
+        return failed if has_no_node else _as_undecided(progress, evidence)
     if verdict.cause == objects.CAUSE_OVERDUE and progress.verdict is ServiceConvergence.WORKING:
         return replace(failed, reason=f"the progress deadline has passed ({progress.reason or 'tasks are missing'})")
     return progress  # the other slots get their turn, and the counts say when that is over

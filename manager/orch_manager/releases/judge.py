@@ -15,7 +15,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
-from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
+from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.slots import is_unplaced
@@ -44,6 +44,8 @@ def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[T
         verdict = judge(replace(evidence, service=edited))
     if verdict.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
         verdict = Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
+    if _replaces_with_nothing(transaction, service):
+        verdict = Verdict(objects.RELEASE_OUTCOME_FAILED, objects.CAUSE_UNPLACED)
     edited.outcome = verdict.outcome
     # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
     if verdict.cause != service.trial.cause:
@@ -69,6 +71,13 @@ def _pod_works(transaction: Transaction, service: Service) -> bool:
         if verdict.outcome not in _GOOD and not is_waiting(sharer):
             return False
     return True
+
+
+def _replaces_with_nothing(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a new global service has no node, and its success would remove services that still serve."""
+    if not is_global(service) or desired_tasks(service) != 0 or service.HasField("stable_revision"):
+        return False
+    return any(other.is_retiring for other in reader.find(Service, stack_id=service.stack_id))
 
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:

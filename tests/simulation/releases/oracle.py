@@ -91,7 +91,9 @@ class Story:
         return {each.program for each in sites} - {"good"}
 
     def tolerates(self, file: File) -> bool:
-        return self.shape.failure_action == "continue" and file.program != "good"
+        # As in Swarm, a global service may have no node. `keeps_serving` checks that this ends nothing that served.
+        has_no_slots = self.shape.replicas == "global" and file.program == "unplaceable"
+        return has_no_slots or (self.shape.failure_action == "continue" and file.program != "good")
 
     def runs(self, file: File) -> bool:
         """Returns whether the site runs, and all its tasks are those of a file."""

@@ -53,6 +53,33 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(),
         Deploy("answers 500", atomic=True, unattended=True),
     ),
+    "global-successor-has-no-node": (
+        Shape(replicas="global", route=True, pod=True),
+        Deploy(),
+        Deploy("unplaceable", rename=True),
+    ),
+    "rollback-ignores-a-lost-node": (
+        Shape(replicas=1, order="stop-first", failure_action="rollback", volume=True),
+        Deploy(),
+        Deploy("crashes"),
+        LoseNode(0),
+        RollBackStack(),
+    ),
+    "task-lasts-on-a-dead-node": (
+        Shape(
+            replicas=1,
+            order="stop-first",
+            failure_action="rollback",
+            health_check=False,
+            port=True,
+            volume=True,
+            migration="job",
+        ),
+        Deploy(),
+        Deploy("crashes", rename=True),
+        ToggleProxyProtocol(),
+        LoseNode(0),
+    ),
     "canary-stops-scheduled-job": (Shape(canary=True, schedule=True), Deploy(), Deploy(), RunJob()),
     "rollback-waits-for-old-migration": (Shape(migration="job"), Deploy(), Deploy(), RollBackStack()),
     "route-leaves-before-successor-runs": (

@@ -282,6 +282,7 @@ class DeploymentPlanner:
             # What the service did on its own is now the desired state, and no longer a failure.
             edited = copy_of(current)
             edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
+            self._review(edited)
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec:
