@@ -1465,17 +1465,12 @@ class Revision(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
-    REQUESTS_FIELD_NUMBER: _builtins.int
-    ERRORS_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     spec_version: _builtins.int
     """What its tasks record. Revisions that can take over each other's tasks share it."""
     outcome: Global___ReleaseOutcome.ValueType
     """SUCCEEDED, or SUPERSEDED for a candidate that was given up. Only the first can be restored."""
-    requests: _builtins.int
-    """Its recent requests when a candidate came, and the 5xx answers among them. A new leader has no counts of its own."""
-    errors: _builtins.int
     has_completed: _builtins.bool
     """As in Service."""
     @_builtins.property
@@ -1494,13 +1489,11 @@ class Revision(_message.Message):
         spec: _specs_pb2.ServiceSpec | None = ...,
         outcome: Global___ReleaseOutcome.ValueType = ...,
         lost_slots: _abc.Iterable[_builtins.str] | None = ...,
-        requests: _builtins.int = ...,
-        errors: _builtins.int = ...,
         has_completed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "requests", b"requests", "spec", b"spec", "spec_version", b"spec_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "spec", b"spec", "spec_version", b"spec_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1896,6 +1889,8 @@ class Trial(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     FIGURES_FIELD_NUMBER: _builtins.int
     GIVER_ID_FIELD_NUMBER: _builtins.int
+    BASELINE_REQUESTS_FIELD_NUMBER: _builtins.int
+    BASELINE_ERRORS_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     """When the change was made. 0 for a new service."""
     excused_until_unix_ms: _builtins.int
@@ -1905,6 +1900,9 @@ class Trial(_message.Message):
     """The task that first showed the cause. It may have left the history."""
     giver_id: _builtins.str
     """A new service takes over a route of this one. It cannot succeed until their requests have been compared."""
+    baseline_requests: _builtins.int
+    """The recent requests of the stable revision or the giver, and the 5xx answers among them, for the next leader."""
+    baseline_errors: _builtins.int
     @_builtins.property
     def figures(self) -> Global___RequestFigures:
         """With CAUSE_FAILING_REQUESTS, and after the automatic rollback that it has caused."""
@@ -1918,10 +1916,12 @@ class Trial(_message.Message):
         task_id: _builtins.str = ...,
         figures: Global___RequestFigures | None = ...,
         giver_id: _builtins.str = ...,
+        baseline_requests: _builtins.int = ...,
+        baseline_errors: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "giver_id", b"giver_id", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["baseline_errors", b"baseline_errors", "baseline_requests", b"baseline_requests", "cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "giver_id", b"giver_id", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -354,8 +354,10 @@ def _verdict(
         return _BY_UPDATE[state]
     if is_waiting(service):
         return ServiceConvergence.WAITING
-    missing = [task for task in live if task.status.state < TASK_STATE_RUNNING]
     is_updating = state == UpdateState.UPDATE_STATE_UPDATING
+    # An old task without a node is no obstacle to the rollout that will replace it.
+    awaited = current if is_updating and not has_canary(service) else live
+    missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
     is_monitored = is_updating and not (live and all(map(_is_verified, live)))
     settled = len(live) == len(current) == running and not is_monitored and not has_canary(service)
     if settled and running <= desired <= running + done:

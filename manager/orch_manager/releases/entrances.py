@@ -9,10 +9,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from functools import cached_property
 
+from orch_manager.releases.requests import baseline_due_ms
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
 from orch_manager.state.routes import note_last_route
@@ -98,8 +99,9 @@ def keep_entrances(edited: Service, service: Service) -> None:
 class _Holder:
     """A service, and what `Service.entrances` is to become."""
 
-    def __init__(self, reader: StoreReader, service: Service, now_ms: int) -> None:
+    def __init__(self, reader: StoreReader, service: Service, now_ms: int, leader_since_ms: int) -> None:
         self._reader, self._now_ms = reader, now_ms
+        self._not_before_ms = baseline_due_ms(service, leader_since_ms)
         self.service = service
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.entrances)
@@ -128,7 +130,7 @@ class _Holder:
     def is_ready(self) -> bool:
         """Whether the latest revision can take all requests. A task without a health check may not listen yet."""
         service = self.service
-        if self.is_failing or is_waiting(service) or has_canary(service):
+        if self.is_failing or is_waiting(service) or has_canary(service) or self._now_ms < self._not_before_ms:
             return False
         working = sum(
             task.status.health.state == HEALTH_STATE_HEALTHY or has_lasted(task, service, self._now_ms)
@@ -141,7 +143,8 @@ class _Holder:
     @property
     def lasts_at_ms(self) -> int:
         """When all its running tasks will have lasted."""
-        return max((task.running_since_unix_ms for task in self._tasks), default=0) + monitor_period_ms(self.service)
+        since_ms = max((task.running_since_unix_ms for task in self._tasks), default=0)
+        return max(since_ms + monitor_period_ms(self.service), self._not_before_ms)
 
     def stands_by(self, key: _Key) -> bool:
         return key in self.listed and self.listed[key].is_standby
@@ -221,8 +224,12 @@ def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
     return changed
 
 
-def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int) -> list[_Holder]:
-    return [_Holder(reader, each, now_ms) for each in sorted(services, key=lambda it: it.id) if not is_standalone(each)]
+def _holders(reader: StoreReader, services: Iterable[Service], now_ms: int, leader_since_ms: int = 0) -> list[_Holder]:
+    return [
+        _Holder(reader, each, now_ms, leader_since_ms)
+        for each in sorted(services, key=lambda it: it.id)
+        if not is_standalone(each)
+    ]
 
 
 def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreObject], now_ms: int) -> list[Service]:
@@ -251,7 +258,8 @@ def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreOb
 class EntranceMover:
     """The control loop that passes, returns and releases the entrances in `Service.entrances`."""
 
-    def __init__(self) -> None:
+    def __init__(self, leader_for_ms: Callable[[], int]) -> None:
+        self._leader_for_ms = leader_for_ms
         #: The groups in which a service lists entrances or retires. A group is a stack, or a service outside any.
         self._watched: set[str] = set()
         #: The groups in which a service stands by, each with when one may become ready. Only there do tasks matter.
@@ -297,7 +305,9 @@ class EntranceMover:
         return min(filter(None, self._moving.values()), default=None)
 
     def _settle(self, transaction: Transaction, group_id: str, services: Sequence[Service]) -> None:
-        holders = _holders(transaction, services, transaction.now_unix_ms)
+        holders = _holders(
+            transaction, services, transaction.now_unix_ms, transaction.now_unix_ms - self._leader_for_ms()
+        )
         for service in _settled(holders, transaction.now_unix_ms):
             transaction.stage(service)
         if times_ms := [holder.lasts_at_ms for holder in holders if any(map(holder.stands_by, holder.listed))]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -19,10 +19,11 @@ from orch_model.services.modes import desired_tasks, is_global, is_job, is_sched
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.slots import is_unplaced
-from orch_model.services.verdict import Evidence, Verdict, judge, start_trial
+from orch_model.services.verdict import Evidence, Verdict, judge, monitor_period_ms, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
 
+_HEARTBEAT_CHECK_MS = 1000
 _GOOD: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED, objects.RELEASE_OUTCOME_CANARY)
 
 
@@ -34,7 +35,13 @@ def needs_verdict(reader: StoreReader, service: Service) -> bool:
     return not has_worked or (not service.is_retiring and is_on_trial(reader, service.stack_id))
 
 
-def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[Task], proven_slots: int) -> int | None:
+def record_verdict(
+    transaction: Transaction,
+    service: Service,
+    tasks: Sequence[Task],
+    proven_slots: int,
+    silence_s: Callable[[str], int],
+) -> int | None:
     """Judges a service (see `Evidence`) and stores the result. Returns when to judge it again, in Unix milliseconds."""
     evidence = _evidence(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
     verdict, edited = judge(evidence), copy_of(service)
@@ -44,6 +51,8 @@ def record_verdict(transaction: Transaction, service: Service, tasks: Sequence[T
         verdict = judge(replace(evidence, service=edited))
     if verdict.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
         verdict = Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
+    if verdict.outcome in _GOOD and _is_recovery_unconfirmed(evidence, silence_s):
+        return transaction.now_unix_ms + _HEARTBEAT_CHECK_MS
     if _replaces_with_nothing(transaction, service):
         verdict = Verdict(objects.RELEASE_OUTCOME_FAILED, objects.CAUSE_UNPLACED)
     edited.outcome = verdict.outcome
@@ -71,6 +80,17 @@ def _pod_works(transaction: Transaction, service: Service) -> bool:
         if verdict.outcome not in _GOOD and not is_waiting(sharer):
             return False
     return True
+
+
+def _is_recovery_unconfirmed(evidence: Evidence, silence_s: Callable[[str], int]) -> bool:
+    """Returns whether a crash loop may only seem to have ended, because a node has died since the last start."""
+    if evidence.service.trial.cause != objects.CAUSE_CRASH_LOOP:
+        return False
+    period_ms = monitor_period_ms(evidence.service)
+    restarted = (task for task in evidence.tasks if task.restart_count and task_states.is_serving(task))
+    return any(
+        evidence.now_ms - silence_s(task.node_id) * 1000 < task.running_since_unix_ms + period_ms for task in restarted
+    )
 
 
 def _replaces_with_nothing(reader: StoreReader, service: Service) -> bool:

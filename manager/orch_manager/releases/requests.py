@@ -196,7 +196,11 @@ class RequestJudge:
             count = self._counts[service.id] = _Count(update, candidate.total, stable.total)
         if candidate.total == count.candidate_before:  # it may take minutes to start
             count.stable_before = stable.total
-        stored = Answers(service.previous.requests, service.previous.errors) if service.previous.requests else None
+        stored = (
+            Answers(service.trial.baseline_requests, service.trial.baseline_errors)
+            if service.trial.baseline_requests
+            else None
+        )
         return Comparison(
             candidate, stable, count.candidate_before, count.stable_before, self._clock.monotonic_s(), stored
         )
@@ -211,12 +215,12 @@ class RequestJudge:
             edited.trial.cause, edited.trial.task_id = CAUSE_FAILING_REQUESTS, ""
             edited.trial.figures.CopyFrom(figures)
             transaction.stage(edited)
-        elif service.trial.giver_id:
-            self._promotions_ms[service.id] = self._accept_if_due(transaction, service, comparison)
         elif baseline is not None and comparison.stored_baseline is None:
             edited = copy_of(service)
-            edited.previous.requests, edited.previous.errors = baseline.requests, baseline.errors
+            edited.trial.baseline_requests, edited.trial.baseline_errors = baseline.requests, baseline.errors
             transaction.stage(edited)  # which queues it again
+        elif service.trial.giver_id:
+            self._promotions_ms[service.id] = self._accept_if_due(transaction, service, comparison)
         elif _promotes_itself(service):
             self._promotions_ms[service.id] = self._promote_if_due(transaction, service, comparison)
 
@@ -248,6 +252,15 @@ class RequestJudge:
             return due_ms
         transaction.stage(with_canary_promoted(service, transaction.now_unix_ms))
         return None
+
+
+def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
+    """Returns until when a new leader leaves the requests to the stable tasks, so that it has some to compare with."""
+    trial = service.trial
+    is_inherited = 0 < (trial.since_unix_ms or service.meta.created_at_unix_ms) <= leader_since_ms
+    if not is_inherited or trial.baseline_requests or not (trial.giver_id or is_judged_by_requests(service)):
+        return 0
+    return leader_since_ms + defaults.EVIDENCE_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
 
 
 def _is_judged(service: Service) -> bool:

@@ -105,6 +105,10 @@ class LeaderServices:
     async def run(self) -> None:
         """Runs the services until cancelled or until leadership is lost."""
         started_s = self._clock.monotonic_s()
+
+        def leader_for_ms() -> int:
+            return round((self._clock.monotonic_s() - started_s) * 1000)
+
         requests = RequestJudge(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms)
         loops = (
             TimestampCorrector(self._clock),
@@ -113,12 +117,13 @@ class LeaderServices:
             requests,
             Orchestrator(
                 self._metrics.task_failed,
-                lambda: round((self._clock.monotonic_s() - started_s) * 1000),
+                leader_for_ms,
                 ids=self._ids,
                 on_removal=self._metrics.service_removed,
                 awaits_reports=requests.awaits_reports,
+                silence_s=lambda node_id: self._registry.liveness.silence_s(node_id, self._clock.monotonic_s()),
             ),
-            EntranceMover(),
+            EntranceMover(leader_for_ms),
             StackOutcomeRecorder(),
             Allocator(),
             Scheduler(self._metrics.scheduled),

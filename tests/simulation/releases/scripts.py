@@ -80,6 +80,16 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         ToggleProxyProtocol(),
         LoseNode(0),
     ),
+    "new-leader-accepts-failing-successor": (
+        Shape(route=True),
+        Deploy(),
+        Deploy("answers 500", rename=True, atomic=True, unattended=True),
+    ),
+    "old-unplaced-tasks-fail-the-wait": (
+        Shape(replicas=3, order="stop-first", pod=True),
+        Deploy("unplaceable"),
+        Deploy(),
+    ),
     "canary-stops-scheduled-job": (Shape(canary=True, schedule=True), Deploy(), Deploy(), RunJob()),
     "rollback-waits-for-old-migration": (Shape(migration="job"), Deploy(), Deploy(), RollBackStack()),
     "route-leaves-before-successor-runs": (

@@ -75,7 +75,7 @@ class Stack:
         for each in self.services.values():
             state.put(each)
         transaction = Transaction(PendingState(state), now_ms)
-        record_verdict(transaction, service, self.tasks[service.id], 0)
+        record_verdict(transaction, service, self.tasks[service.id], 0, lambda _node_id: 0)
         service.CopyFrom(transaction.get(Service, service.id) or service)
 
 
@@ -247,7 +247,7 @@ def test_no_trial_is_stored_before_the_conversion() -> None:
     state.put(objects.Cluster(id="cluster", schema_version=1))
     state.put(stack.services["web"])
     transaction = Transaction(PendingState(state), EPOCH_MS)
-    record_verdict(transaction, stack.services["web"], stack.tasks["web"], 0)
+    record_verdict(transaction, stack.services["web"], stack.tasks["web"], 0, lambda _node_id: 0)
     assert not transaction.staged
     edited = transaction.edit(Service, "web")
     start_trial(edited, EPOCH_MS)

@@ -22,6 +22,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetPlacement,
 )
 from orch_manager.control_loops.orchestrator.slots import Slots, without_stable_tasks
+from orch_manager.releases.requests import baseline_due_ms
 from orch_manager.releases.slots import monitored_until_ms, shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
@@ -248,7 +249,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
         if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
         if not slots.is_stable(slot_of(task))
     ]
-    if _waits_until(_baseline_due_ms(context), context, decisions):
+    if _waits_until(baseline_due_ms(context.service, context.leader_since_ms), context, decisions):
         return decisions, None
     _stop_blocking_tasks(slots, config, decisions)
     outdated, in_flight = progress.outdated, progress.in_flight
@@ -258,15 +259,6 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     for slot in in_update_order(slots, outdated)[:batch]:
         _change_slot(slots, slot, config, decisions)
     return decisions, None
-
-
-def _baseline_due_ms(context: ServiceContext) -> int:
-    """Returns until when a new leader leaves the stable tasks alone, so that it can count their requests."""
-    service = context.service
-    is_inherited = 0 < service.trial.since_unix_ms <= context.leader_since_ms
-    if not is_inherited or service.previous.requests or not is_judged_by_requests(service):
-        return 0
-    return context.leader_since_ms + defaults.EVIDENCE_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
 
 
 def _has_nothing_to_update(slots: Slots) -> bool:
