@@ -19,6 +19,7 @@ CLOCKS = re.compile(r".*\.(monotonic|perf_counter|process_time|time)(_ns)?\(\)")
 TEST_MODULE = re.compile(r"\btest_(?!utils\b)")
 #: The files that may measure elapsed time, and why.
 STOPWATCHES = {
+    "cluster/test_careful_releases.py": "a release that fails its requests must be rolled back within 30 s",
     "cluster/autoscale_run.py": "records the time axis of a plot",
     "cluster/load.py": "reports when requests failed",
     "cluster/test_load.py": "orders failed requests and the failure of a node",
