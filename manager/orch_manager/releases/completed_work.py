@@ -49,7 +49,7 @@ def completed_in_history(stack: Stack, restored: StackVersion) -> set[str]:
         known = specs.keys() & version.completed_services
         completed = (spec for spec in version.spec.services if spec.annotations.name in known)
         names.update(spec.annotations.name for spec in completed if _is_same_work(spec, specs[spec.annotations.name]))
-    # The versions of 0.1.0 have no such list, but a dependant may tell.
+    # The versions of 0.1.0 have no such list, but a service that waits for it may tell.
     for each in (each for spec in specs.values() for each in spec.depends_on):
         is_awaited = each.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
         if is_awaited and may_complete(Service(spec=specs.get(each.service))):
