@@ -114,11 +114,15 @@ class NodeStream:
         self._feeders.append(feeder := asyncio.create_task(run()))
         feeder.add_done_callback(lambda _: sender.close())  # it may be cancelled before its first step
 
+    async def accepted(self) -> None:
+        """Waits for the first response. If a write races with a refusal, gRPC reports an internal error instead."""
+        await self._accepted.wait()
+
     def upload(self, chunks: bytes | AsyncIterable[bytes]) -> None:
         """Sends data and then the end of data, once the node has accepted the call. Failures are as in `feed`."""
 
         async def send_all() -> None:
-            await self._accepted.wait()  # if a write races with a rejection, gRPC reports an internal error instead
+            await self.accepted()
             if isinstance(chunks, bytes):
                 await self.write(chunks)
             else:

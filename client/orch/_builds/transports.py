@@ -71,6 +71,7 @@ async def build_through_manager(
         async with node_stream(connection, RelayCall(image_build=call), action, node) as stream:
 
             async def send(data: bytes) -> None:
+                await stream.accepted()
                 with suppress(ConnectionError):  # the session has ended, and reports why
                     while data:
                         await stream.write(data)

@@ -247,6 +247,7 @@ class FakeControl(ControlServicer):
                 if not request.start.call.HasField("image_build"):  # an image delivery produces no output
                     break
                 building = asyncio.create_task(asyncio.to_thread(build))
+                yield RelayOutput(ready=True)
             else:
                 client.sendall(request.input.data)
                 break
