@@ -91,9 +91,14 @@ def request_failure(service: Service) -> str:
     )
 
 
+def is_leaving(service: Service) -> bool:
+    """Returns whether a service is being removed, or will be once its stack's release has succeeded."""
+    return service.pending_delete or service.is_retiring
+
+
 def is_in_release(service: Service) -> bool:
     """Returns whether a service counts for the verdict on its stack."""
-    return not (service.pending_delete or service.is_retiring or is_standalone(service))
+    return not (is_leaving(service) or is_standalone(service))
 
 
 def version_has_run(version: StackVersion) -> bool:

@@ -16,6 +16,7 @@ from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.pods import partner_of, replacement_reason
+from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import is_waiting
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.findings import refusal_text
@@ -186,7 +187,7 @@ def _state(snapshot: Snapshot, task: Task) -> str:
 
 def _service_state(snapshot: Snapshot, service: Service) -> str:
     running = count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down).running
-    if service.pending_delete or service.is_retiring:
+    if is_leaving(service):
         return "is being removed" if service.pending_delete else "is retiring until its stack's release has succeeded"
     if service.is_skipped:
         return "counts as completed: a rollback has restored it without running it again"

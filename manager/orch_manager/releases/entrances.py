@@ -25,7 +25,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_standalone
-from orch_model.services.releases import UNFINISHED
+from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
 from orch_model.services.verdict import has_lasted, monitor_period_ms
 from orch_proto import objects_pb2 as objects
@@ -106,7 +106,7 @@ class _Holder:
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.entrances)
         self.giver_id = service.trial.giver_id
-        self.is_leaving = service.is_retiring or service.pending_delete
+        self.is_leaving = is_leaving(service)
         self.has_succeeded = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
 
     @cached_property

@@ -21,6 +21,7 @@ from orch_model.services import effects
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global
 from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, partners_of, pod_version
+from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import has_fallback
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -67,7 +68,7 @@ def join_pod(reader: StoreReader, new: Service) -> None:
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
     """Yields the services in the pod of a write, except a sharer that came with a candidate which is given up."""
     for mate in pod_services(reader, Service(spec=write.spec)):
-        if not (mate.pending_delete or mate.is_retiring or (write.current and is_given_up(reader, mate))):
+        if not (is_leaving(mate) or (write.current and is_given_up(reader, mate))):
             yield mate
 
 
@@ -143,8 +144,8 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
         return []
     restored, added = [], added_sharers(reader, service)
     for mate in pod_services(reader, service):
-        is_leaving = mate.pending_delete or mate.is_retiring or mate in added
-        if mate.id == service.id or is_leaving or not mate.HasField("previous"):
+        is_left_out = is_leaving(mate) or mate in added
+        if mate.id == service.id or is_left_out or not mate.HasField("previous"):
             continue
         if keeps_partner(mate) and pod_version(mate.previous) != pod_version(service.previous):
             stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)

@@ -10,7 +10,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import is_pod_release, keeps_partner, partner_of, pod_version
-from orch_model.services.releases import UNFINISHED
+from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
 from orch_model.services.verdict import start_trial
 from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
@@ -23,8 +23,8 @@ def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
         return [service]
     members = [owner]
     for sharer in sharers:
-        is_leaving = sharer.pending_delete or sharer.is_retiring or sharer.wait.reason == WAIT_REASON_PARTNER
-        if sharer.rolls_with_pod and pod_version(sharer) == pod_version(owner) and not is_leaving:
+        is_left_out = is_leaving(sharer) or sharer.wait.reason == WAIT_REASON_PARTNER
+        if sharer.rolls_with_pod and pod_version(sharer) == pod_version(owner) and not is_left_out:
             members.append(sharer)
     return members if any(member.id == service.id for member in members) else [service]
 

@@ -27,7 +27,7 @@ from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import current_run
 from orch_model.services.modes import Slot, is_job, slot_of
-from orch_model.services.releases import PAUSED, effective_config
+from orch_model.services.releases import PAUSED, effective_config, is_leaving
 from orch_proto.control_pb2 import LeavingTask, PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task, VolumeCopy
 
@@ -216,10 +216,7 @@ class DryRun:
         self._networks, after = networks, PendingState(reader)
         for item in written:
             after.set(type(item), item.id, item)
-        pods = (
-            [mate for mate in pod_services(after, services[key]) if not (mate.pending_delete or mate.is_retiring)]
-            for key in service_ids
-        )
+        pods = ([mate for mate in pod_services(after, services[key]) if not is_leaving(mate)] for key in service_ids)
         #: The services of each simulated service's pod, if it has one.
         self._pods = {mate.id: pod for pod in pods if len(pod) > 1 for mate in pod}
         #: The IDs of their present tasks, by service and slot.
