@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from compatibility.old_states import OldState, mounts
-from orch_manager.releases.slots import Reach, revision_for
+from orch_manager.releases.slots import Reach, is_lost, revision_for
 from orch_manager.state.queries import redacted
 from orch_manager.state.task_states import new_task
 from orch_manager.store.old_services import OLD_FIELDS, from_old_form, to_old_form
@@ -120,6 +120,13 @@ def test_a_candidate_keeps_the_volumes_that_it_has_taken_over() -> None:
     state = state_with(updated(mounts("data")), 1, 2)
     state.convert()
     assert web(state).previous.lost_slots == ["2"]
+
+
+def test_every_converted_slot_is_found_to_be_lost() -> None:
+    """The order of the tasks is not the order in which slots are looked up."""
+    state = state_with(updated(mounts("data")), *[2] * 12)
+    state.convert()
+    assert [slot for slot in range(1, 13) if not is_lost(slot, web(state))] == []
 
 
 def test_a_first_version_that_only_waited_does_not_start() -> None:

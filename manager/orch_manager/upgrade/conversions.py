@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from orch_manager.releases.dependencies import UNCHECKED
-from orch_manager.releases.slots import takes_volumes
+from orch_manager.releases.slots import note_lost, takes_volumes
 from orch_manager.state.logins import unconverted_logins
 from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
 from orch_manager.store.old_services import OLD_FIELDS, may_have_only_waited
@@ -83,7 +83,7 @@ def _note_lost_slots(service: Service, tasks: Sequence[Task]) -> None:
     newest = {slot_of(task): task for task in sorted(tasks, key=lambda task: task.meta.created_at_unix_ms)}
     for slot, task in newest.items():
         if task.spec_version > service.previous.spec_version and takes_volumes(slot, service):
-            service.previous.lost_slots.append(str(slot))
+            note_lost(slot, service)
 
 
 #: For each schema version, the conversions that lead to it from the version before, in order.
