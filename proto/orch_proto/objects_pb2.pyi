@@ -181,7 +181,7 @@ class _ReleaseOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Releas
     DESCRIPTOR: _descriptor.EnumDescriptor
     RELEASE_OUTCOME_IN_PROGRESS: _ReleaseOutcome.ValueType  # 0
     RELEASE_OUTCOME_MONITORED: _ReleaseOutcome.ValueType  # 1
-    """Everything runs, but an update is still within its monitor period."""
+    """All new tasks have lasted, but an update has not ended, for example because an old task is still stopping."""
     RELEASE_OUTCOME_SUCCEEDED: _ReleaseOutcome.ValueType  # 2
     RELEASE_OUTCOME_FAILED: _ReleaseOutcome.ValueType  # 3
     """Tasks have failed or have missed the progress deadline. It can still succeed later."""
@@ -201,7 +201,7 @@ class ReleaseOutcome(_ReleaseOutcome, metaclass=_ReleaseOutcomeEnumTypeWrapper):
 
 RELEASE_OUTCOME_IN_PROGRESS: ReleaseOutcome.ValueType  # 0
 RELEASE_OUTCOME_MONITORED: ReleaseOutcome.ValueType  # 1
-"""Everything runs, but an update is still within its monitor period."""
+"""All new tasks have lasted, but an update has not ended, for example because an old task is still stopping."""
 RELEASE_OUTCOME_SUCCEEDED: ReleaseOutcome.ValueType  # 2
 RELEASE_OUTCOME_FAILED: ReleaseOutcome.ValueType  # 3
 """Tasks have failed or have missed the progress deadline. It can still succeed later."""

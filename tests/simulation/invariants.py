@@ -17,7 +17,7 @@ from orch_model.services.moves import LEAVING, is_moving
 from orch_model.services.pods import partner_of
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
-from orch_proto.types_pb2 import UpdateOrder
+from orch_proto.types_pb2 import PUBLISH_MODE_HOST, UpdateOrder
 
 
 class Invariants:
@@ -120,6 +120,8 @@ class Invariants:
         taken: dict[tuple[int, int], str] = {}
         for service in reader.all(Service):
             for port in served_ports(service):
+                if service.pending_delete and port.mode == PUBLISH_MODE_HOST:
+                    continue  # the scheduler keeps its last tasks apart from those of its successor
                 before = taken.setdefault((port.protocol, port.published_port), service.id)
                 if before != service.id:
                     self.broken.append(f"services {before} and {service.id} both publish {port.published_port}")

@@ -9,7 +9,12 @@ import orch
 from orch_cli.output.listing import Listing, truncate
 from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, ReleaseOutcome, StackVersion
+from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_IN_PROGRESS,
+    RELEASE_OUTCOME_MONITORED,
+    ReleaseOutcome,
+    StackVersion,
+)
 
 HISTORY: Final = Listing(
     columns=(
@@ -32,7 +37,7 @@ def history_rows(versions: Sequence[StackVersion], *, in_full: bool) -> list[dic
     for version, before in zip(versions, [*versions[1:], StackVersion()], strict=True):
         known = set(_images(before))
         images = ", ".join(sorted(_images(version), key=known.__contains__))
-        outcome = RELEASE_OUTCOME_SUCCEEDED if version.outcome == RELEASE_OUTCOME_MONITORED else version.outcome
+        outcome = RELEASE_OUTCOME_IN_PROGRESS if version.outcome == RELEASE_OUTCOME_MONITORED else version.outcome
         rows.append(
             {
                 "Version": str(version.number),

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from orch_model.enums import enum_word
+from orch_model.ingress.entrances import served_ports
 from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import awaits_promotion, canary_count, has_canary
@@ -276,9 +277,13 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         canaries=running if has_canary(service) and not is_waiting(service) else None,
         reason=reason,
         failing_task=failing,
-        endpoint=service.endpoint,
+        endpoint=_served_endpoint(service),
         is_idle=bool(service.idle_since_unix_ms),
     )
+
+
+def _served_endpoint(service: Service) -> Endpoint:
+    return Endpoint(ports=served_ports(service), virtual_ips=service.endpoint.virtual_ips)
 
 
 def _is_broken(task: Task, ended: list[Task]) -> bool:
@@ -327,7 +332,7 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
         verdict=verdict,
         reason=_NO_ELIGIBLE_NODE if desired == 0 and is_global(service) else reason,
         failing_task=failing,
-        endpoint=service.endpoint,
+        endpoint=_served_endpoint(service),
         completed=completed,
     )
 
@@ -358,8 +363,7 @@ def _verdict(
     # An old task without a node is no obstacle to the rollout that will replace it.
     awaited = current if is_updating and not has_canary(service) else live
     missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
-    is_monitored = is_updating and not (live and all(map(_is_verified, live)))
-    settled = len(live) == len(current) == running and not is_monitored and not has_canary(service)
+    settled = len(live) == len(current) == running and not is_updating and not has_canary(service)
     if settled and running <= desired <= running + done:
         return ServiceConvergence.CONVERGED
     if exhausted and (has_canary(service) or (settled and running <= desired <= running + done + exhausted)):
@@ -368,13 +372,6 @@ def _verdict(
     if len(missing) > passed_over and all(map(is_unplaced, missing)) and len(live) >= desired:
         return ServiceConvergence.UNPLACED
     return ServiceConvergence.WORKING
-
-
-def _is_verified(task: Task) -> bool:
-    """Returns whether a task is healthy with its resource limits applied, and so needs no further monitoring."""
-    limits = task.status.limits
-    has_limits = not task.limits_version or (limits.version == task.limits_version and not limits.error)
-    return has_limits and task.status.health.state == HealthState.HEALTH_STATE_HEALTHY
 
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:

@@ -30,6 +30,7 @@ from orch_proto.types_pb2 import (
     TASK_STATE_RUNNING,
     TASK_STATE_SHUTDOWN,
     UPDATE_STATE_COMPLETED,
+    UPDATE_STATE_PAUSED,
     UPDATE_STATE_ROLLBACK_COMPLETED,
 )
 
@@ -98,12 +99,14 @@ class ScaleGoal(Goal):
     """Services that are to reach their replica counts. A rollout that waits or is paused does not prevent that."""
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
-        is_paused_by_hand = stored.update_status.paused_by and not has_canary(stored)
-        is_held = has_fallback(stored) and (is_waiting(stored) or is_paused_by_hand)
+        is_held = has_fallback(stored) and (is_waiting(stored) or stored.update_status.state == UPDATE_STATE_PAUSED)
         if not is_held or is_job(stored):
             return super()._view(stored, tasks)
         service = without_candidate(stored)
         service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored verdict is about the candidate
+        # A task of the candidate matters only where it has taken the slot.
+        kept = {slot_of(task) for task in tasks if _is_live(task) and not belongs_to(task, stored)}
+        tasks = [task for task in tasks if not (belongs_to(task, stored) and slot_of(task) in kept)]
         return service, [_as_current(task, service) if _is_live(task) else task for task in tasks]
 
 

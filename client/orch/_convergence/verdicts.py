@@ -154,7 +154,7 @@ def _with_verdict(progress: ServiceProgress, verdict: Verdict, evidence: Evidenc
     if verdict.outcome == objects.RELEASE_OUTCOME_IN_PROGRESS:
         return _as_undecided(progress, evidence)
     # The missing tasks have finished their work, or the stack file tolerates their failure.
-    is_complete = verdict.outcome in _WORKED and progress.achieved < progress.desired
+    is_complete = verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and progress.achieved < progress.desired
     if is_complete and not any(is_stopping(task) and not evidence.is_down(task.node_id) for task in evidence.tasks):
         return replace(progress, verdict=ServiceConvergence.CONVERGED, reason="", failing_task="")
     return progress
@@ -164,7 +164,10 @@ def _as_undecided(progress: ServiceProgress, evidence: Evidence) -> ServiceProgr
     if progress.verdict is ServiceConvergence.UNPLACED:
         return progress
     reason = progress.reason
-    if progress.verdict is ServiceConvergence.CONVERGED and progress.running and not is_job(evidence.service):
+    is_all_up = progress.verdict is ServiceConvergence.CONVERGED or (
+        progress.achieved == progress.desired and not reason
+    )
+    if is_all_up and progress.running and not is_job(evidence.service):
         goal = "finish or stay up" if _is_one_shot(evidence) else "stay up"
         reason = f"checking that new tasks {goal} for {monitor_period_ms(evidence.service) / 1000:g} s"
     return replace(progress, verdict=ServiceConvergence.WORKING, reason=reason)

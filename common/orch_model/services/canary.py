@@ -55,7 +55,8 @@ def written_sources(spec: ServiceSpec) -> set[str]:
     """Returns the named volumes of any kind, and the paths on the host, that a service's tasks can write to."""
     kinds = types.MOUNT_TYPE_VOLUME, types.MOUNT_TYPE_BIND
     mounts = (mount for mount in spec.task.container.mounts if mount.type in kinds and not mount.read_only)
-    return {posixpath.normpath(mount.source) for mount in mounts if mount.source}
+    # A socket, such as Docker's, holds no data. Only its name can tell a manager that it is one.
+    return {posixpath.normpath(mount.source) for mount in mounts if mount.source and not mount.source.endswith(".sock")}
 
 
 def canary_count(service: Service, replicas: int) -> tuple[int, bool]:

@@ -26,6 +26,8 @@ ROLLBACK_STATES: Final = (
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
 )
+#: The fields of a service in which the leader keeps its own records. No user waits for a change to them.
+RECORD_FIELDS: Final = ("outcome", "trial", "stable_revision", "previous", "has_completed", "entrances", "certificates")
 _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
 
 
@@ -47,7 +49,7 @@ def is_paused_by_failure(service: Service) -> bool:
 
 
 def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
-    """Returns the revisions that can have or get tasks. Until a rollout has finished, the previous one can."""
+    """Returns the revisions that can have or get tasks. Unlike `serving_specs`, also one that is being rolled back."""
     is_unfinished = service.update_status.state in UNFINISHED or is_waiting(service)
     is_unfinished |= service.rolls_with_pod and has_fallback(service)  # a renamed owner is new, and has no update
     return (service.spec, service.previous.spec) if is_unfinished and service.HasField("previous") else (service.spec,)
@@ -66,7 +68,8 @@ def has_candidate(service: Service) -> bool:
 
 def serving_specs(service: Service) -> tuple[ServiceSpec, ...]:
     """Returns the latest revision, and the stable one until a candidate has replaced it."""
-    return (service.spec, service.previous.spec) if has_candidate(service) else (service.spec,)
+    is_held_back = has_fallback(service) and is_waiting(service) and not service.pending_delete
+    return (service.spec, service.previous.spec) if is_held_back or has_candidate(service) else (service.spec,)
 
 
 def endpoint_mode(service: Service) -> EndpointMode.ValueType:

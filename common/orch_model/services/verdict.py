@@ -170,6 +170,8 @@ def _tolerates(service: Service, failed: int, desired: int) -> bool:
     """Returns whether an update succeeds despite its failed slots (Compose: ``max_failure_ratio``)."""
     if not service.update_status.state or has_canary(service) or failed >= desired:
         return False
+    if 0 < service.update_status.completed_at_unix_ms < service.trial.since_unix_ms:
+        return False  # this trial is of a later change, such as another replica count
     return failed / desired <= effective_config(service).max_failure_ratio
 
 
@@ -201,10 +203,16 @@ def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
 
 
 def _is_watched_longer(service: Service) -> bool:
-    """Returns whether the user has lengthened the monitor period of a change, so that health does not end it."""
-    is_lengthened = monitor_ms(effective_config(service)) > defaults.UPDATE_MONITOR_MS
-    is_on_trial = not is_stable(service) or service.update_status.state == types.UPDATE_STATE_UPDATING
-    return is_lengthened and is_on_trial and not has_canary(service)
+    """Returns whether a healthy task must last the monitor period too."""
+    if has_canary(service):
+        return False  # it is watched until its promotion
+    if service.update_status.state == types.UPDATE_STATE_UPDATING:
+        return True
+    if is_stable(service):
+        return False
+    # A new service, which may be a renamed one, is watched if its file asks for more care than the default.
+    config = effective_config(service)
+    return monitor_ms(config) > defaults.UPDATE_MONITOR_MS or config.failure_action == types.FAILURE_ACTION_ROLLBACK
 
 
 def last_exit(tasks: Iterable[Task]) -> Task | None:

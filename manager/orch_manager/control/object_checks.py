@@ -10,6 +10,7 @@ from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.cluster_settings import cluster_problems
 from orch_model.limits import spec_size_problems
+from orch_model.services.releases import RECORD_FIELDS
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import AlreadyExists, InvalidArgument, OutOfDate
@@ -40,18 +41,7 @@ def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
         return False
     old, new = copy_of(old), copy_of(new)
     for service in (old, new):
-        for name in (
-            "meta",
-            "outcome",
-            "trial",
-            "stable_revision",
-            "previous",
-            "has_completed",
-            "entrances",
-            "certificates",
-            "idle_since_unix_ms",
-            "autoscale",
-        ):
+        for name in (*RECORD_FIELDS, "meta", "idle_since_unix_ms", "autoscale"):
             service.ClearField(name)
         if service.spec.HasField("autoscale") and service.spec.mode.replicated.replicas:
             service.spec.mode.replicated.replicas = 1

@@ -14,8 +14,7 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.entrances import routes_among
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import has_candidate
-from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.releases import serving_specs
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import EndpointSpec
@@ -39,11 +38,10 @@ def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: ServiceSpec, 
 def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
     """Yields the specs that tasks are created from, each with the name of its service."""
     for service in reader.all(Service):
-        yield name_of(service), service.spec
+        for spec in serving_specs(service):
+            yield name_of(service), spec
         if routes := routes_among(service.entrances):
             yield name_of(service), ServiceSpec(endpoint=EndpointSpec(routes=routes))
-        if has_candidate(service) or (is_waiting(service) and has_fallback(service)):
-            yield name_of(service), service.previous.spec
 
 
 def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:

@@ -11,6 +11,7 @@ from orch_model.events import container_event
 from orch_model.labels import is_listed
 from orch_model.nodes import node_availability, node_role, node_state
 from orch_model.services.modes import is_standalone
+from orch_model.services.releases import RECORD_FIELDS
 from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
 from orch_proto.types_pb2 import TaskStatus, UpdateState
@@ -56,10 +57,7 @@ def _event_of(change: Event) -> ObjectEvent | None:
 
 
 def _only_outcome_differs(old: Service, new: Service) -> bool:
-    is_judged = any(
-        getattr(old, name) != getattr(new, name)
-        for name in ("outcome", "trial", "stable_revision", "previous", "has_completed", "entrances", "certificates")
-    )
+    is_judged = any(getattr(old, name) != getattr(new, name) for name in RECORD_FIELDS)
     return is_judged and (old.spec, _tracked_values(old)) == (new.spec, _tracked_values(new))
 
 

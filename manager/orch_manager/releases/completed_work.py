@@ -1,6 +1,7 @@
 """A rollback does not repeat work that is done: an earlier migration must not meet a later schema.
 
 A job is known by its mode. A one-shot task looks like a server until it completes, so that fact is stored.
+A server may exit with 0 too, so the fact is withdrawn if the same program later stays up.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from collections.abc import Sequence
 from orch_manager.state import task_states
 from orch_model.services.modes import JOB_MODES, desired_tasks
 from orch_model.services.pods import partner_of
-from orch_model.services.revisions import AnyRevision, is_waiting
+from orch_model.services.releases import version_has_run
+from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
 from orch_model.services.slots import not_restarted
-from orch_model.services.verdict import may_be_one_shot, start_trial
+from orch_model.services.verdict import has_lasted, may_be_one_shot, start_trial
 from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
@@ -25,18 +27,24 @@ def may_complete(service: Service) -> bool:
     return may_be_one_shot(service) and not service.spec.endpoint.routes and not partner_of(service.spec.task)
 
 
-def has_just_completed(service: Service, tasks: Sequence[Task]) -> bool:
-    """Returns whether every slot of a service that `may_complete` has done its work."""
-    if is_waiting(service) or any(map(task_states.should_run, tasks)):
-        return False
+def is_one_shot(service: Service, tasks: Sequence[Task], now_ms: int) -> bool:
+    """Returns what `has_completed` should be for a service that `may_complete`."""
+    if is_waiting(service):
+        return service.has_completed
+    if live := [task for task in tasks if task_states.should_run(task)]:
+        return service.has_completed and not any(
+            belongs_to(task, service) and has_lasted(task, service, now_ms) for task in live
+        )
     done, _ = not_restarted(service, [], list(tasks))
-    return len(done) >= (desired_tasks(service) or 1)
+    return service.has_completed or len(done) >= (desired_tasks(service) or 1)
 
 
 def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
     """Returns whether a spec is a job without a schedule, or a program that its service has run to completion."""
     if spec.mode.WhichOneof("mode") in JOB_MODES:
         return not spec.HasField("schedule")
+    if current is not None and is_stable(current) and _is_same_work(current.spec, spec):
+        return current.has_completed
     revisions: Sequence[AnyRevision] = (current, current.previous) if current else ()
     return any(each.has_completed and _is_same_work(each.spec, spec) for each in revisions)
 
@@ -45,10 +53,15 @@ def completed_in_history(stack: Stack, restored: StackVersion) -> set[str]:
     """Returns the names of a version's one-shot tasks, as far as the stack's history knows them."""
     specs = {spec.annotations.name: spec for spec in restored.spec.services}
     names: set[str] = set()
-    for version in stack.history:
-        known = specs.keys() & version.completed_services
-        completed = (spec for spec in version.spec.services if spec.annotations.name in known)
-        names.update(spec.annotations.name for spec in completed if _is_same_work(spec, specs[spec.annotations.name]))
+    for version in reversed(stack.history):  # a later version knows better
+        for spec in version.spec.services:
+            name = spec.annotations.name
+            if name not in specs or not _is_same_work(spec, specs[name]):
+                continue
+            if name in version.completed_services:
+                names.add(name)
+            elif version_has_run(version):
+                names.discard(name)
     # The versions of 0.1.0 have no such list, but a service that waits for it may tell.
     for each in (each for spec in specs.values() for each in spec.depends_on):
         is_awaited = each.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
@@ -68,5 +81,6 @@ def skip_run(service: Service, now_ms: int) -> None:
 def _is_same_work(one: ServiceSpec, other: ServiceSpec) -> bool:
     """Leaves out references to networks and secrets, which a version of a stack has in another form."""
     left, right = one.task.container, other.task.container
-    is_same = all(getattr(left, name) == getattr(right, name) for name in ("image_digest", "entrypoint", "args", "env"))
-    return is_same and one.task.restart.condition == other.task.restart.condition
+    is_same_image = (left.image_digest or left.image) == (right.image_digest or right.image)
+    is_same_command = (left.entrypoint, left.args, left.env) == (right.entrypoint, right.args, right.env)
+    return is_same_image and is_same_command and one.task.restart.condition == other.task.restart.condition

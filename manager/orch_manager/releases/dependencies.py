@@ -107,11 +107,15 @@ def is_stranded(service: Service, rolled_back: Service) -> bool:
 
 
 def _stable_revision_meets(dependency: Dependency, other: Service, slots: Readiness) -> bool:
+    """Returns whether a run may start. It needs one replica of a server, where a release needs all."""
+    must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+    is_server = not must_complete and not is_job(other)
+    if is_server and other.HasField("stable_revision") and slots.available[dependency.condition]:
+        return True
     if not has_fallback(other):
         return False
-    # Its task may have left the history, but the revision has succeeded.
-    must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
-    return must_complete or is_job(other) or desired_tasks(other) == 0 or bool(slots.stable[dependency.condition])
+    # The task that has completed may have left the history, but its revision has succeeded.
+    return not is_server or desired_tasks(other) == 0 or bool(slots.stable[dependency.condition])
 
 
 def _is_unproven_addition(other: Service, job: Service) -> bool:

@@ -80,9 +80,11 @@ def _is_monitored(service: Service) -> bool:
 def _counts_as_succeeded(service: Service) -> bool:
     """Returns whether a candidate that is replaced before its verdict becomes the stable revision all the same."""
     if _is_monitored(service):
-        return True  # its deploy has reported success
+        return True  # all its tasks have lasted, and Docker's client has reported success
     if partner_of(service.spec.task) and pod_version(service):
         return False  # it may have come with a candidate, and must not enter the stable pods
+    if service.trial.giver_id or any(each.is_standby for each in service.entrances):
+        return False  # the service that it is to succeed has the stable revision
     is_first = not service.HasField("previous") or effects.is_same_program(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.
     has_failed = service.outcome in (RELEASE_OUTCOME_FAILED, RELEASE_OUTCOME_PAUSED)

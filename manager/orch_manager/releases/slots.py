@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from orch_manager.state import task_states
-from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources
+from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources, written_volume
 from orch_model.services.modes import Slot, is_job, monitor_ms
 from orch_model.services.pods import keeps_partner
 from orch_model.services.releases import effective_config, has_candidate
@@ -87,10 +87,19 @@ def is_in_first_batch(service: Service, tasks: Iterable[Task], now_ms: int) -> b
 
 def monitored_until_ms(task: Task, service: Service) -> int:
     """Returns when a running task has shown that its revision does not crash early, or 0 if that is known already."""
-    is_rollback = service.update_status.state != UPDATE_STATE_UPDATING
+    is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
     if is_rollback or task.status.health.state == HEALTH_STATE_HEALTHY:
         return 0
     return task.running_since_unix_ms + monitor_ms(effective_config(service))
+
+
+def takeover_time_ms(task: Task, service: Service, reach: Reach) -> int:
+    """Returns when a running task of a start-first rollout displaces the old one of its slot. 0 means at once."""
+    if not reach.is_in_first_batch or not belongs_to(task, service):
+        return 0
+    if written_volume(service.spec):
+        return 0  # two writers must overlap as briefly as possible
+    return monitored_until_ms(task, service)
 
 
 def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:

@@ -32,6 +32,7 @@ def shapes(draw: st.DrawFn) -> Shape:
         order="stop-first" if pod and volume else draw(st.sampled_from(["start-first", "stop-first"])),
         failure_action=draw(st.sampled_from(["pause", "rollback", "pause", "rollback", "continue"])),
         health_check=not draw(one_in(3)),
+        long_monitor=not draw(one_in(3)),
         route=route,
         port=not idle and draw(one_in(2)),
         canary=is_replicated and not volume and draw(one_in(3)),

@@ -91,9 +91,23 @@ class Story:
         return {each.program for each in sites} - {"good"}
 
     def tolerates(self, file: File) -> bool:
+        """Returns whether a file may succeed although its program is faulty."""
+        if self.shape.failure_action == "continue":
+            return file.program != "good"
+        # The others concern only a service that replaces no working revision of its own.
+        if self._has_served(file):
+            return False
         # As in Swarm, a global service may have no node. `keeps_serving` checks that this ends nothing that served.
         has_no_slots = self.shape.replicas == "global" and file.program == "unplaceable"
-        return has_no_slots or (self.shape.failure_action == "continue" and file.program != "good")
+        health_is_enough = self.shape.health_check and not self.shape.long_monitor
+        return has_no_slots or (
+            file.program == "crashes late" and health_is_enough and self.shape.failure_action == "pause"
+        )
+
+    def _has_served(self, file: File) -> bool:
+        """Returns whether a file's site had a good task under the same name when it was first deployed."""
+        first = next((step for step in self.steps if step.file.release == file.release), self.last)
+        return any(each.service == f"shop_{file.name}" for each in first.before.good_sites)
 
     def runs(self, file: File) -> bool:
         """Returns whether the site runs, and all its tasks are those of a file."""
@@ -111,12 +125,13 @@ def _has_given_way(story: Story) -> bool:
         return True
     if "answers 500" in programs:
         is_noticed = shape.route and not story.just_did(ops.FallAsleep, ops.RollBackStack, ops.RollBackService)
-        return not is_noticed or shape.failure_action == "pause"
+        return not is_noticed or shape.failure_action == "pause" or story.just_did(ops.Pause)
     if shape.failure_action == "rollback" and not story.did(ops.Pause):
         return False
     if shape.health_check and "crashes late" in programs:
         return True  # it was healthy in every slot before it first crashed
-    stops_first = shape.order == "stop-first" or shape.one_per_node or not shape.health_check
+    # Two writers of a volume overlap only until the new one runs, which without a health check is at once.
+    stops_first = shape.order == "stop-first" or shape.one_per_node or (shape.volume and not shape.health_check)
     return stops_first and min(len(story.before.good_sites), *story.counts) <= 1
 
 
@@ -164,7 +179,7 @@ def success_means_done(story: Story) -> Iterator[str]:
         yield "an entrance does not lead to the tasks"
     if now.proxy_protocol != file.proxy_protocol or {each.release for each in now.of("worker")} != {file.worker} - {0}:
         yield "a change is missing"
-    if story.shape.migration and story.world.facts.schema < file.release:
+    if step.result.version and story.shape.migration and story.world.facts.schema < file.release:
         yield "the migration has not run"
 
 

@@ -21,6 +21,7 @@ from simulation.releases.operations import (
     Scale,
     ToggleProxyProtocol,
     Visit,
+    Wait,
 )
 from simulation.releases.stacks import Shape
 
@@ -180,6 +181,25 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         LoseNode(0),
         RollBackStack(),
     ),
+    "start-first-gives-way-to-an-early-crash": (
+        Shape(replicas=1, health_check=False),
+        Deploy(),
+        Deploy("crashes late"),
+        Wait(660),
+    ),
+    "deploy-returns-before-the-verdict": (Shape(long_monitor=False), Deploy(), Deploy("crashes late")),
+    "rename-is-not-monitored": (
+        Shape(long_monitor=False, failure_action="rollback"),
+        Deploy(),
+        Deploy("crashes late", rename=True),
+    ),
+    "unproven-successor-counts-as-stable": (
+        Shape(route=True, canary=True, health_check=False),
+        Deploy(),
+        Deploy(hurry=True, rename=True),
+        Deploy("answers 500"),
+    ),
+    "unplaced-replica-stops-scheduled-job": (Shape(one_per_node=True, schedule=True), Deploy(), Scale(4), RunJob()),
     "new-service-is-not-monitored": (Shape(), Deploy("crashes late")),
     "waiting-service-stops-scheduled-job": (
         Shape(migration="job", schedule=True),

@@ -36,6 +36,8 @@ class Shape(Data):
     order: str = "start-first"
     failure_action: str = "pause"
     health_check: bool = True
+    #: The monitor period is longer than the default one.
+    long_monitor: bool = True
     route: bool = False
     port: bool = False
     canary: bool = False
@@ -82,7 +84,7 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
     site = _service("site", file.release, file.program, file.port)
     deploy, extensions = site["deploy"], site["x-orch"]
     deploy["mode" if shape.replicas == "global" else "replicas"] = shape.replicas
-    deploy["rollback_config"] = {"order": shape.order, "monitor": f"{MONITOR_S}s"}
+    deploy["rollback_config"] = {"order": shape.order, "monitor": f"{MONITOR_S}s" if shape.long_monitor else "5s"}
     deploy["update_config"] = {**deploy["rollback_config"], "failure_action": shape.failure_action}
     deploy["placement"] = {"max_replicas_per_node": 1} if shape.one_per_node else {}
     if file.program == "unplaceable":

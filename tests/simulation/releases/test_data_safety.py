@@ -11,14 +11,19 @@ from google.protobuf import text_format
 from orch_manager.releases.slots import is_lost, note_lost
 from orch_manager.state import task_states
 from orch_proto import defaults
+from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from simulation.cluster import service, stack
-from simulation.shop_rig import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, roll_back
+from simulation.shop_rig import BROKEN, NOWHERE, V2, V3, VOLUME, Cluster, deployed, request, roll_back
 from simulation.virtual_time import run
 
 pytestmark = pytest.mark.promise
 AFTER_GATE = 'depends_on {service: "shop_gate" required: true}'
+DEVICE = 'task {container {devices {host_path: "/dev/fuse" container_path: "/dev/fuse"}}}'
+HOST_NETWORK = 'task {container {namespaces {network: "host"}}}'
+HOST_PORT = "endpoint {ports {published_port: 8080 target_port: 80 mode: PUBLISH_MODE_HOST}}"
+ROUTE = 'endpoint {routes {host: "shop.localhost" port: 80}}'
 
 
 def single(name: str, fields: str = "", replicas: int = 1) -> ServiceSpec:
@@ -47,6 +52,54 @@ def test_a_pruned_writer_stops_first(old: str, new: str, *, was_stopped: bool) -
         async with deployed(stack(single("blue", old), *[single("green", new, 0)] * was_stopped)) as cluster:
             await cluster.deploy(stack(single("green", new), single("gate", NOWHERE)))
             assert (running(cluster, "blue"), running(cluster, "green")) == ([], [[]])
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [
+        (DEVICE, DEVICE, "device /dev/fuse"),
+        (HOST_NETWORK, HOST_NETWORK, "the host's network"),
+        (HOST_PORT, HOST_PORT, "host port 8080/tcp"),
+        ("endpoint {ports {published_port: 80 target_port: 80}}", ROUTE, "ports 80 and 443"),
+        (bind("/run/docker.sock"), bind("/run/docker.sock"), ""),
+    ],
+    ids=["device", "host network", "host port", "port of routes", "socket"],
+)
+def test_a_pruned_service_stops_first_only_for_what_cannot_be_shared(old: str, new: str, reason: str) -> None:
+    """The deploy says why, and a rollback brings the service back."""
+
+    async def scenario() -> None:
+        blue, green = single("blue", old), single("green", new + NOWHERE)
+        if old == HOST_NETWORK:
+            del blue.task.networks[:], green.task.networks[:]
+        async with deployed(stack(blue)) as cluster:
+            response = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=stack(green), prune=True))
+            await asyncio.sleep(15)
+            assert any((reason or "retiring") in change.remark for change in response.changes)
+            assert running(cluster, "blue") == ([] if reason else [[]])
+            await roll_back(cluster, 1)
+            assert running(cluster, "blue") == [[]]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("of_stack", [False, True])
+def test_a_rollback_starts_a_server_that_has_once_exited(*, of_stack: bool) -> None:
+    """It exited with 0 on a signal, and has run since its restart. So it is not a one-shot task."""
+    server = "task {restart {condition: RESTART_CONDITION_ON_FAILURE}}"
+
+    async def scenario() -> None:
+        async with deployed(stack(single("web", server))) as cluster:
+            for agent in cluster.agents:
+                agent.end_programs(task_states.COMPLETE)
+            await asyncio.sleep(15)
+            await cluster.deploy(stack(single("web", server), single("other")))
+            await request(cluster, restart=True)
+            await cluster.deploy(stack(single("web", server + V2)))
+            await (roll_back(cluster, 1) if of_stack else cluster.roll_back())
+            assert running(cluster, "web") == [[]]
 
     run(scenario())
 

@@ -41,8 +41,18 @@ def test_start_first_on_a_volume_is_warned_of_once() -> None:
 
 
 @pytest.mark.parametrize("pod", [False, True])
-@pytest.mark.parametrize("hold", [(Deploy(migration="fails"),), (Deploy(hurry=True), Pause())], ids=["waits", "paused"])
+@pytest.mark.parametrize(
+    "hold",
+    [(Deploy(migration="fails"),), (Deploy(hurry=True), Pause()), (Deploy("crashes"),)],
+    ids=["waits", "paused", "failed"],
+)
 def test_scaling_succeeds_while_a_rollout_is_held(hold: tuple[Operation, ...], *, pod: bool) -> None:
     """The command waits for the replicas, not for the candidate."""
     story = play(Shape(replicas=3, migration="job", pod=pod), Deploy(), *hold, Scale(5))
     assert story.last.result.status == "done"
+
+
+def test_scaling_fails_if_a_slot_of_the_candidate_is_down() -> None:
+    """After a stop-first update has failed, the service does not have the replicas that were asked for."""
+    story = play(Shape(order="stop-first"), Deploy(), Deploy("crashes"), Scale(4))
+    assert story.last.result.status == "failed"

@@ -10,7 +10,7 @@ from orch._convergence.wait import is_stuck
 from orch_manager.releases.judge import record_verdict
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.services.verdict import start_trial
+from orch_model.services.verdict import Evidence, judge, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -19,7 +19,7 @@ from unit.cli.fake_control import exit_status
 EPOCH_MS = 1_000_000_000
 #: By exit status.
 OUTCOMES = {
-    0: {objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED},
+    0: {objects.RELEASE_OUTCOME_SUCCEEDED},
     1: {objects.RELEASE_OUTCOME_FAILED},
 }
 
@@ -99,26 +99,32 @@ def test_old_tasks_are_not_monitored() -> None:
     assert stack.status(60) == 0
 
 
-@pytest.mark.parametrize("state", [types.UPDATE_STATE_COMPLETED, types.UPDATE_STATE_UPDATING])
-def test_a_passed_health_check_ends_the_wait(state: types.UpdateState.ValueType) -> None:
-    """A healthy task is not waited for, also in an update."""
+def test_a_passed_health_check_ends_the_wait() -> None:
+    """A healthy task of a new service is not waited for."""
     stack = Stack("web")
-    stack.services["web"].update_status.state = state
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
     assert stack.status(0) == 0
 
 
-@pytest.mark.parametrize("is_routed", [False, True])
-def test_a_long_or_routed_monitor_period_is_waited_out(*, is_routed: bool) -> None:
-    """The update may still be rolled back, although its task is healthy."""
+@pytest.mark.parametrize("is_later", [False, True])
+def test_only_an_update_tolerates_failed_slots(*, is_later: bool) -> None:
+    """`max_failure_ratio` does not excuse the replicas that a later change adds."""
+    stack = Stack("web")
+    web = stack.services["web"]
+    web.spec.mode.replicated.replicas, web.spec.update.max_failure_ratio = 2, 0.5
+    web.update_status.state, web.update_status.completed_at_unix_ms = types.UPDATE_STATE_COMPLETED, EPOCH_MS
+    web.trial.since_unix_ms = EPOCH_MS + (1 if is_later else -1)
+    stack.end("web")
+    stack.end("web")
+    verdict = judge(Evidence(web, stack.tasks["web"], lambda _node_id: False, EPOCH_MS + 9000, proven_slots=1))
+    assert verdict.outcome == (objects.RELEASE_OUTCOME_FAILED if is_later else objects.RELEASE_OUTCOME_SUCCEEDED)
+
+
+def test_an_update_is_waited_out() -> None:
+    """It may still be rolled back, although its task is healthy."""
     stack = Stack("web")
     web = stack.services["web"]
     web.update_status.state = types.UPDATE_STATE_UPDATING
-    if is_routed:
-        web.spec.endpoint.routes.add(host="shop.localhost", port=80)
-        web.revision, web.stable_revision = 2, 1
-    else:
-        web.spec.update.monitor_ms = 20_000
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
     assert stack.status(10) is None
     web.update_status.state = types.UPDATE_STATE_COMPLETED

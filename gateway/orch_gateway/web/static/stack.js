@@ -19,7 +19,7 @@ const STACK_COLUMNS = [["version", "num"], "deployed", "by", ["services", "num"]
 const stackProblems = (name) => problems.value.filter((problem) => problem.stack === name);
 
 /** The user can do nothing about a monitor period, so it is not worth a word of its own. */
-const outcomeOf = ({ outcome }) => (outcome === "monitored" ? "succeeded" : outcome);
+const outcomeOf = ({ outcome }) => (outcome === "monitored" ? "in progress" : outcome);
 
 /** A link to an editor, for those who may deploy. */
 export const DeployLink = ({ to = "#/deploy", label = "Deploy a stack" }) =>

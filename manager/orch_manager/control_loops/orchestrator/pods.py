@@ -47,12 +47,13 @@ def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
         if task.partner_task_id not in live and task.desired_state < state:
             decisions.actions.append(SetDesired(task, state, f"it follows its partner {name}"))
     service, stable, latest = context.service, Decisions(), Decisions()
-    stable_slots = Slots(replace(context, service=without_candidate(service)))
+    stable_slots = None
     for partner in live.values():
         revision = revision_beside(partner, service)
         if revision is service:
             _follow(slots, partner, latest)
         elif revision is not None:
+            stable_slots = stable_slots or Slots(replace(context, service=without_candidate(service)))
             _follow(stable_slots, partner, stable)
     for part in (with_versions(slots, latest), stable.for_stable_revision()):
         decisions.actions += part.actions

@@ -19,7 +19,7 @@ from orch_manager.control_loops.orchestrator import (
 )
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.turn import Turn
-from orch_manager.releases.completed_work import has_just_completed, may_complete
+from orch_manager.releases.completed_work import is_one_shot, may_complete
 from orch_manager.releases.judge import needs_verdict, record_verdict
 from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
@@ -109,13 +109,14 @@ def _reconcile_skipped(turn: Turn) -> None:
 
 def _record_completion(turn: Turn) -> None:
     service = turn.service
-    if service.has_completed or is_standalone(service) or not may_complete(service):
+    if is_standalone(service) or not may_complete(service) or not is_converted(cluster_of(turn.transaction)):
         return
-    if not is_converted(cluster_of(turn.transaction)) or not has_just_completed(service, turn.context().tasks):
+    has_completed = is_one_shot(service, turn.context().tasks, turn.transaction.now_unix_ms)
+    if has_completed == service.has_completed:
         return
     if turn.transaction.can_stage(Service, service.id):
         edited = copy_of(service)
-        edited.has_completed = True
+        edited.has_completed = has_completed
         turn.transaction.stage(edited)
     else:
         turn.is_unfinished = True

@@ -40,6 +40,7 @@ from orch_manager.releases.slots import (
     revision_for,
     serving_service,
     shares_slots,
+    takeover_time_ms,
 )
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import stays_with_volumes
@@ -97,6 +98,10 @@ class Slots:
         # A global service may have a node that only its candidate can use.
         node = self.context.nodes.get(slot) if isinstance(slot, str) else None
         return self.service if node and first_violated(constraints_of(revision.spec.task), node) else revision
+
+    def takeover_time_ms(self, task: Task) -> int:
+        """Returns when a running task displaces the outdated one of its slot."""
+        return takeover_time_ms(task, self.service, self._reach)
 
     def is_stable(self, slot: Slot) -> bool:
         """Returns whether a held rollout leaves a slot to the stable revision."""
@@ -342,7 +347,9 @@ def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> Ite
     if not shares_slots(slots.service) or is_lost(slot, slots.service):
         return
     new = [task for task in slots.live[slot] if belongs_to(task, slots.service)]
-    if not new or any(map(task_states.is_serving, new)) or slots.is_stable(slot):
+    serving = filter(task_states.is_serving, new)
+    has_taken_over = any(slots.takeover_time_ms(task) <= slots.context.now_ms for task in serving)
+    if not new or has_taken_over or slots.is_stable(slot):
         return
     for task, why in leaving:
         if not belongs_to(task, slots.service):
@@ -397,6 +404,9 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
             is_older = other.id in slots.deferred or (slots.is_outdated(other) and not slots.is_outdated(best))
             if is_older and (best.status.state != task_states.RUNNING or _is_last_stable(slots, other)):
                 continue
+            if is_older and slots.context.now_ms < slots.takeover_time_ms(best):
+                decisions.wake_at(slots.takeover_time_ms(best))
+                continue
             decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
             shut_down.add(other.id)
 
@@ -417,9 +427,11 @@ def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
     for slot, live in slots.live.items():
         left = [task for task in live if task.id not in shut_down]
         has_successor = len(left) > 1 or slot in replaced
+        is_updated = len(left) > 1 and any(map(slots.is_outdated, left))
         for task in left:
             is_deferred = task.id in slots.deferred
-            is_active = is_deferred or (has_successor and task_states.is_serving(task) and task.move.state != ARRIVING)
+            is_successor = task.move.state == ARRIVING or (is_updated and not slots.is_outdated(task))
+            is_active = is_deferred or (has_successor and task_states.is_serving(task) and not is_successor)
             if is_active != bool(task.handover_since_unix_ms):
                 decisions.actions.append(SetHandover(task, is_active))
             if is_deferred and not has_successor and handover.drains_start_first(context):
