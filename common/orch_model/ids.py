@@ -12,4 +12,9 @@ ID_LENGTH: Final = 25
 
 def new_id(rng: random.Random | None = None) -> str:
     """Returns a random ID. Only simulations pass a generator of their own."""
-    return "".join((rng or random.SystemRandom()).choices(_DIGITS, k=ID_LENGTH))
+    # One number for all digits, because each draw is a system call.
+    number, digits = (rng or random.SystemRandom()).randrange(len(_DIGITS) ** ID_LENGTH), []
+    for _ in range(ID_LENGTH):
+        number, digit = divmod(number, len(_DIGITS))
+        digits.append(_DIGITS[digit])
+    return "".join(digits)

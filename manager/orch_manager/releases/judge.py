@@ -106,12 +106,25 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
         return
     if fails_requests(service):  # only a new update compares the versions again
         return
+    tasks = reader.find(Task, service_id=service.id)
+    if _is_untroubled(reader, service, tasks):
+        return
     retried = copy_of(service)
     start_trial(retried, now_ms)
-    tasks = reader.find(Task, service_id=service.id)
     is_well = judge(_evidence(reader, retried, tasks, now_ms)).outcome == objects.RELEASE_OUTCOME_SUCCEEDED
     if not is_well:
         start_trial(service, now_ms)
+
+
+def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task]) -> bool:
+    """Recognises the usual case cheaply. Judging every slot would slow down each deploy of a large stack."""
+    if service.outcome != objects.RELEASE_OUTCOME_SUCCEEDED or not is_stable(service) or is_job(service):
+        return False
+    live = list(filter(task_states.should_run, tasks))
+    return len(live) == desired_tasks(service) and all(
+        task.status.state == task_states.RUNNING and not task.restart_count and not _is_down(reader, task.node_id)
+        for task in live
+    )
 
 
 def _evidence(

@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.state.queries import name_of
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_model.images.registries import login_name, registry_of
 from orch_model.labels import is_obsolete
 from orch_proto.node_pb2 import ImagePullCall, ImagePushCall, ImageResolveCall, RegistryLogin
@@ -29,7 +30,10 @@ def find_owner(reader: StoreReader, owner_id: str) -> Stack | Service | None:
 
 def get_login(reader: StoreReader, object_id: str) -> Login | None:
     """Returns a login by its ID, also while it waits for its conversion."""
-    return reader.get(Login, object_id) or _unconverted_login(reader, object_id)
+    login = reader.get(Login, object_id)
+    if login is None and not is_converted(cluster_of(reader)):
+        return _unconverted_login(reader, object_id)
+    return login
 
 
 def login_for(reader: StoreReader, image: str, owner_id: str) -> Login | None:

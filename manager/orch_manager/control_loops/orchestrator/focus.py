@@ -33,7 +33,7 @@ from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.verdict import has_lasted
 from orch_proto.objects_pb2 import Service, Task
 
-#: The queued slots that the context has in addition to an update's next batch.
+#: The queued slots that the context has while no update is replacing them.
 _QUEUED_SHOWN: Final = 8
 #: The fields of a service that decide whether a slot is at rest.
 _BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", "pending_delete", "is_skipped")
@@ -102,6 +102,8 @@ class Focus:
     ) -> dict[Slot, Sequence[Task]]:
         """Returns the queued slots that the next decision may choose. On the way, it files those that have lasted."""
         service, limit = context.service, _QUEUED_SHOWN
+        if service.update_status.state in ROLLING and not has_canary(service):
+            limit = 1  # beyond the next batch, one slot shows that the update has more to do
         if has_canary(service):
             limit += service.spec.canary.replicas
         if service.update_status.state in ROLLING:

@@ -41,14 +41,15 @@ _REPORT_CHECK_MS: Final = 250
 def reconcile(turn: Turn, silence_s: Callable[[str], int]) -> None:
     """Brings a service's tasks closer to its spec, and judges the result."""
     _forget_routes(turn)
-    if turn.service.is_skipped:
+    service = turn.service
+    if service.is_skipped:
         _reconcile_skipped(turn)
     else:
-        _RECONCILERS[workload_of(turn.service)](turn)
+        _RECONCILERS[workload_of(service)](turn)
         _record_completion(turn)
     if not needs_verdict(turn.transaction, turn.service):
         return
-    if turn.transaction.can_stage(Service, turn.service.id):
+    if turn.transaction.can_stage(Service, service.id):
         context = turn.context()
         turn.wake_at(record_verdict(turn.transaction, context.service, context.tasks, context.resting_done, silence_s))
     else:

@@ -337,6 +337,8 @@ def _can_resize_in_place(slots: Slots, task: Task) -> bool:
         and task.id not in slots.misplaced
         and service.HasField("previous")
         and task.spec_version == service.previous.spec_version
+        and service.previous.spec.task.resources.limits
+        != service.spec.task.resources.limits  # far cheaper than the next test
         and effects.only_limits_differ(service.previous.spec, service.spec)
     )
 
