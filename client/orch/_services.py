@@ -288,7 +288,7 @@ class Services(Objects[Service]):
             timeout_s: the time limit in seconds.
             since_unix_ms: when the change began; now by default. A rollback that finished earlier is not a failure.
             rolling_back: a completed rollback counts as converged.
-            scaling: an update that waits for a dependency, or was paused by hand, need not finish.
+            scaling: an update that waits for a dependency, or is paused, need not finish.
 
         Raises:
             NotFound: a service does not exist.

@@ -264,7 +264,8 @@ class Stacks(Objects[Stack]):
         """Yields a stack's progress until it has converged or clearly will not. The last value has the `Outcome`.
 
         Values arrive after each change, and up to ten times a second without one. A service has converged when its
-        tasks have passed their health check or stayed up for ``update_config.monitor``; a job, when it has completed.
+        tasks have stayed up for ``update_config.monitor``; a job, when it has completed. Healthy tasks end the wait
+        for a new service, unless it has a ``monitor`` above 5 s or ``failure_action: rollback``.
         The programs that the deploy replaces, scales down or prunes must have exited too.
         An atomic deploy fails when the leader gives it up, which is awaited for up to 45 s beyond the time limit.
 

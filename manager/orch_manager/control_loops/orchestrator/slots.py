@@ -3,6 +3,7 @@
 The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /update):
 
 - A slot has one live task. In a start-first update or drain, the old task stays until the new one is running.
+  Unlike in SwarmKit, it may stay longer in an update's first batch (`releases.slots.takeover_time_ms`).
 - A task is shut down and replaced in one write if it exits, or if its node is removed, drained, or down for longer than
   the service's grace period.
 - A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
@@ -156,7 +157,7 @@ class Slots:
         return handover.evictions_to_defer(self.context, self.all)
 
     def is_replaceable(self, task: Task) -> bool:
-        """Returns whether a live task only holds its slot until a newer one runs."""
+        """Returns whether a live task only holds its slot until a newer one takes over."""
         return task.id in self.deferred or self.is_outdated(task)
 
     def stopping(self, slot: Slot, shut_down: set[str]) -> list[Task]:
@@ -343,7 +344,7 @@ def _is_surplus(slots: Slots, slot: Slot) -> bool:
 
 
 def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> Iterator[Create]:
-    """Replaces the old task of a start-first rollout. The slot is the stable revision's until the candidate serves."""
+    """Replaces the old task of a start-first rollout. The slot stays stable until the candidate takes over."""
     if not shares_slots(slots.service) or is_lost(slot, slots.service):
         return
     new = [task for task in slots.live[slot] if belongs_to(task, slots.service)]
@@ -389,7 +390,7 @@ def _restart(slots: Slots, task: Task, why: str, policy: RestartPolicy) -> tuple
 
 
 def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
-    """Keeps one live task per slot. With start-first, the old task stays until the new one runs."""
+    """Keeps one live task per slot. With start-first, the old task stays until the new one takes over."""
 
     def rank(task: Task) -> tuple[bool, bool, int, int, str]:
         stays, progress = task.id not in slots.deferred, 0 if task_states.is_terminal(task) else task.status.state
