@@ -104,6 +104,8 @@ class ScaleGoal(Goal):
             return super()._view(stored, tasks)
         service = without_candidate(stored)
         service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored verdict is about the candidate
+        if has_canary(stored) and canary_count(stored, desired_tasks(stored) or 0)[1]:
+            tasks = [task for task in tasks if not belongs_to(task, stored)]  # the canaries are additional
         # A task of the candidate matters only where it has taken the slot.
         kept = {slot_of(task) for task in tasks if _is_live(task) and not belongs_to(task, stored)}
         tasks = [task for task in tasks if not (belongs_to(task, stored) and slot_of(task) in kept)]

@@ -8,7 +8,7 @@ from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_FAILED, Service, Task
+from orch_proto.objects_pb2 import CAUSE_UNPLACED, RELEASE_OUTCOME_FAILED, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 
 
@@ -31,6 +31,8 @@ def promotion_refusal(service: Service) -> str:
         return request_failure(service)
     if is_paused_by_failure(service):
         return service.update_status.message
+    if service.trial.cause == CAUSE_UNPLACED:
+        return "no node can run its canary"
     return "a canary has failed" if service.outcome == RELEASE_OUTCOME_FAILED else ""
 
 

@@ -210,7 +210,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 "stack",
                 name,
                 f"failed to deploy version {version.number}",
-                f"{version.author or 'somebody'} deployed it, and {cause.name} has not come up",
+                f"{version.author or 'somebody'} deployed it, and {cause.name} does not work",
                 f"Correct the stack file and deploy it again, or return to version {earlier.number}.",
                 f"orch stack rollback {quote(name)}",
                 since_unix_ms=version.deployed_at_unix_ms,

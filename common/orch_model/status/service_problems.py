@@ -14,11 +14,12 @@ from orch_model.services.constraints import constraints_of
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.pods import partner_of, partners_of
-from orch_model.services.releases import PAUSED, fails_requests
+from orch_model.services.releases import PAUSED, fails_requests, is_paused_by_failure
 from orch_model.services.restart import uptime_ms
-from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
 from orch_model.services.runs import should_run
 from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
+from orch_model.services.verdict import last_exit
 from orch_model.status import findings
 from orch_model.status.findings import Finding
 from orch_model.status.job_problems import run_finding
@@ -136,7 +137,9 @@ class _Check:
         summary, severity = finding.summary, Severity.WARNING
         if kind == "service" and not is_job(self.service):
             running = len({slot_of(task) for task in self._running.values()})
-            summary += f" ({running} of {counted(self._desired, 'replica')} running)"
+            # The stable revision of a global service may have more nodes than its candidate.
+            wanted = max(self._desired, running) if is_global(self.service) else self._desired
+            summary += f" ({running} of {counted(wanted, 'replica')} running)"
             if self._desired and self._unsteady.issuperset(self._running):  # no replica serves
                 severity = Severity.CRITICAL
         return ClusterProblem(
@@ -339,7 +342,7 @@ class _Check:
         if fails_requests(service):
             return findings.failing_requests(service)
         if status.state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED):
-            return findings.paused_update(service, caused_by)
+            return self._paused_update(caused_by)
         is_rollback = status.state in (types.UPDATE_STATE_ROLLBACK_STARTED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
         if not (is_rollback and status.is_automatic_rollback):
             return None
@@ -350,6 +353,19 @@ class _Check:
         abandoned = (each for each in self._tasks if each.spec_version == service.previous.spec_version)
         failed = next((each for each in abandoned if each.status.state in _FAILURES), None)
         return findings.rolled_back(self._snapshot, service, failed)
+
+    def _paused_update(self, caused_by: str) -> Finding:
+        """Adds the crash to a pause that no other problem explains, because the failed task has not been restarted."""
+        finding = findings.paused_update(self.service, caused_by)
+        crashed = last_exit(
+            each for each in self._tasks if belongs_to(each, self.service) and each.status.state in _FAILURES
+        )
+        if caused_by or crashed is None or not is_paused_by_failure(self.service):
+            return finding
+        cause = (
+            f"{finding.cause} ({self._snapshot.task_name(crashed)}: {crashed.status.error or crashed.status.message})"
+        )
+        return replace(finding, cause=cause, task=crashed)
 
     def _follows_canary(self) -> bool:
         """Returns whether its stack has a canary, which its dependants may wait for as long as the user likes."""

@@ -14,7 +14,8 @@ from orch_model.services.pods import partner_of
 from orch_model.services.releases import version_has_run
 from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
 from orch_model.services.slots import not_restarted
-from orch_model.services.verdict import has_lasted, may_be_one_shot, start_trial
+from orch_model.services.verdict import may_be_one_shot, start_trial
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
@@ -27,16 +28,18 @@ def may_complete(service: Service) -> bool:
     return may_be_one_shot(service) and not service.spec.endpoint.routes and not partner_of(service.spec.task)
 
 
-def is_one_shot(service: Service, tasks: Sequence[Task], now_ms: int) -> bool:
-    """Returns what `has_completed` should be for a service that `may_complete`."""
-    if is_waiting(service):
-        return service.has_completed
-    if live := [task for task in tasks if task_states.should_run(task)]:
-        return service.has_completed and not any(
-            belongs_to(task, service) and has_lasted(task, service, now_ms) for task in live
-        )
+def has_just_completed(service: Service, tasks: Sequence[Task]) -> bool:
+    """Returns whether every slot of a service that `may_complete` has done its work."""
+    if is_waiting(service) or any(map(task_states.should_run, tasks)):
+        return False
     done, _ = not_restarted(service, [], list(tasks))
-    return service.has_completed or len(done) >= (desired_tasks(service) or 1)
+    return len(done) >= (desired_tasks(service) or 1)
+
+
+def counts_as_server_ms(service: Service, tasks: Sequence[Task]) -> int | None:
+    """Returns when a program that has once completed will have stayed up for too long. None unless it runs."""
+    running = (task for task in tasks if task_states.is_serving(task) and belongs_to(task, service))
+    return min((task.running_since_unix_ms + defaults.DEPLOY_ONE_SHOT_WAIT_MS for task in running), default=None)
 
 
 def runs_once(spec: ServiceSpec, current: Service | None) -> bool:

@@ -76,7 +76,7 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
         if found is None or is_scheduled(found[0]):
             continue  # a removed dependency no longer blocks, and a scheduled one may not run for a year
         other, slots = found
-        if service.wait.accepts_stable and _stable_revision_meets(dependency, other, slots):
+        if service.wait.accepts_stable and _suffices_for_a_run(dependency, other, slots):
             continue
         if service.wait.accepts_stable and _is_unproven_addition(other, service):
             continue
@@ -106,7 +106,7 @@ def is_stranded(service: Service, rolled_back: Service) -> bool:
     )
 
 
-def _stable_revision_meets(dependency: Dependency, other: Service, slots: Readiness) -> bool:
+def _suffices_for_a_run(dependency: Dependency, other: Service, slots: Readiness) -> bool:
     """Returns whether a run may start. It needs one replica of a server, where a release needs all."""
     must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
     is_server = not must_complete and not is_job(other)

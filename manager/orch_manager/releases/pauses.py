@@ -32,6 +32,8 @@ def with_update_paused(service: Service, author: str, what: str) -> Service:
         edited.update_status.state = next(paused for paused, rolling in _RESUMED.items() if rolling == status.state)
         noun = "update" if status.state == UpdateState.UPDATE_STATE_UPDATING else "rollback"
         edited.update_status.message = f"{noun} paused by {author}"
+    elif not status.paused_by:
+        edited.update_status.message += f"; then paused by {author}"
     edited.update_status.paused_by = author
     return edited
 

@@ -257,8 +257,11 @@ class RequestJudge:
 def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
     """Returns until when a new leader leaves the requests to the stable tasks, so that it has some to compare with."""
     trial = service.trial
-    is_inherited = 0 < (trial.since_unix_ms or service.meta.created_at_unix_ms) <= leader_since_ms
-    if not is_inherited or trial.baseline_requests or not (trial.giver_id or is_judged_by_requests(service)):
+    # An earlier leader has counted the requests of a service that is older than this one, or of the giver.
+    is_inherited = trial.giver_id or (
+        is_judged_by_requests(service) and service.meta.created_at_unix_ms <= leader_since_ms
+    )
+    if not is_inherited or trial.baseline_requests:
         return 0
     return leader_since_ms + defaults.EVIDENCE_REPORT_PERIODS * defaults.HEARTBEAT_PERIOD_MS
 

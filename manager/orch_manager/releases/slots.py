@@ -3,6 +3,7 @@
 - While a candidate waits for a dependency, the stable revision has all slots.
 - At the canary stage and in a pause, it has those that the candidate has not reached.
 - During a rollout, it keeps those until a task of the candidate has passed. New tasks then get the candidate.
+- With start-first, an old task serves beside the new one until then. If the rollout fails first, the new one stops.
 - It never returns to a slot whose volume a candidate has taken over, which may have converted the files.
 """
 
@@ -13,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from orch_manager.state import task_states
-from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources, written_volume
+from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources
 from orch_model.services.modes import Slot, is_job, monitor_ms
 from orch_model.services.pods import keeps_partner
 from orch_model.services.releases import effective_config, has_candidate
@@ -29,6 +30,7 @@ from orch_model.services.revisions import (
 from orch_model.services.slots import is_unplaced
 from orch_model.services.verdict import MAY_COMPLETE
 from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import (
     HEALTH_STATE_HEALTHY,
     RESTART_CONDITION_NONE,
@@ -93,13 +95,14 @@ def monitored_until_ms(task: Task, service: Service) -> int:
     return task.running_since_unix_ms + monitor_ms(effective_config(service))
 
 
-def takeover_time_ms(task: Task, service: Service, reach: Reach) -> int:
-    """Returns when a running task of a start-first rollout displaces the old one of its slot. 0 means at once."""
-    if not reach.is_in_first_batch or not belongs_to(task, service):
-        return 0
-    if written_volume(service.spec):
+def takeover_time_ms(pod: Sequence[Task], service: Service) -> int:
+    """Returns when the running candidate of a start-first rollout displaces an old task. 0 means at once.
+
+    `pod` has the candidate's task, and those of its sharers.
+    """
+    if any(written_sources(ServiceSpec(task=task.spec)) for task in pod):
         return 0  # two writers must overlap as briefly as possible
-    return monitored_until_ms(task, service)
+    return max(monitored_until_ms(task, service) for task in pod)
 
 
 def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:

@@ -105,9 +105,10 @@ class Story:
         )
 
     def _has_served(self, file: File) -> bool:
-        """Returns whether a file's site had a good task under the same name when it was first deployed."""
+        """Returns whether a file's site had worked under the same name before the file was first deployed."""
         first = next((step for step in self.steps if step.file.release == file.release), self.last)
-        return any(each.service == f"shop_{file.name}" for each in first.before.good_sites)
+        has_succeeded = "succeeded" in first.before.history.values()
+        return has_succeeded and any(each.service == f"shop_{file.name}" for each in first.before.good_sites)
 
     def runs(self, file: File) -> bool:
         """Returns whether the site runs, and all its tasks are those of a file."""
@@ -135,6 +136,12 @@ def _has_given_way(story: Story) -> bool:
     return stops_first and min(len(story.before.good_sites), *story.counts) <= 1
 
 
+def _has_nowhere_to_run(story: Story) -> bool:
+    """Returns whether a global site has lost all its nodes, and has never had a stable revision to keep."""
+    is_unplaceable = any(step.file.program == "unplaceable" for step in story.recent)
+    return story.shape.replicas == "global" and is_unplaceable and "succeeded" not in story.before.history.values()
+
+
 def _has_stopped_for_successor(story: Story) -> bool:
     """Returns whether a faulty release has renamed a site that holds a volume, and has said that it stops first."""
     was_told = any("stops first" in step.result.text for step in story.recent)
@@ -144,9 +151,10 @@ def _has_stopped_for_successor(story: Story) -> bool:
 def keeps_serving(story: Story) -> Iterator[str]:
     """What answered before an operation still answers once things have settled."""
     lost = story.before.answering - story.now.answering
+    is_excused = _has_given_way(story) or _has_stopped_for_successor(story) or _has_nowhere_to_run(story)
     if lost and story.now.good_sites:
         yield f"the {min(lost)} is dead beside good tasks"
-    elif lost and not (story.may_be_down or _has_given_way(story) or _has_stopped_for_successor(story)):
+    elif lost and not (story.may_be_down or is_excused):
         yield "the site is down"
     is_stranded = not story.world.usable_nodes and all(node.connected for node in story.world.nodes)
     if lost and is_stranded and story.just_did(ops.Drain):
@@ -165,7 +173,9 @@ def success_means_done(story: Story) -> Iterator[str]:
     step, now, file = story.last, story.now, story.last.file
     if step.result.status != "done" or file.is_mixed or story.tolerates(file) or story.may_be_down:
         return
-    if step.did(ops.Scale) and not story.bad_programs and len(now.of("site")) not in story.counts:
+    releases = [each.release for each in now.of("site")]
+    has_extra_canary = story.shape.canary and 1 in story.counts and len(releases) == len(set(releases)) == 2
+    if step.did(ops.Scale) and not (story.bad_programs or has_extra_canary) and len(releases) not in story.counts:
         yield "the number of tasks is wrong"
     if not step.result.version and not step.did(ops.Promote):
         return

@@ -200,6 +200,20 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy("answers 500"),
     ),
     "unplaced-replica-stops-scheduled-job": (Shape(one_per_node=True, schedule=True), Deploy(), Scale(4), RunJob()),
+    "deploy-to-a-new-leader-has-no-baseline": (
+        Shape(replicas=3, order="stop-first", failure_action="rollback", route=True),
+        Deploy(),
+        ChangeLeader(hurry=True),
+        Deploy("answers 500"),
+    ),
+    "promotion-of-a-canary-without-a-node": (
+        Shape(replicas=1, order="stop-first", canary=True),
+        Deploy(),
+        Scale(4),
+        Deploy("unplaceable", hurry=True),
+        LoseNode(0),
+        Promote(),
+    ),
     "new-service-is-not-monitored": (Shape(), Deploy("crashes late")),
     "waiting-service-stops-scheduled-job": (
         Shape(migration="job", schedule=True),

@@ -86,8 +86,9 @@ def test_a_pruned_service_stops_first_only_for_what_cannot_be_shared(old: str, n
 
 
 @pytest.mark.parametrize("of_stack", [False, True])
-def test_a_rollback_starts_a_server_that_has_once_exited(*, of_stack: bool) -> None:
-    """It exited with 0 on a signal, and has run since its restart. So it is not a one-shot task."""
+@pytest.mark.parametrize("is_server", [False, True])
+def test_a_rollback_starts_a_server_that_has_once_exited(*, of_stack: bool, is_server: bool) -> None:
+    """It exited with 0 on a signal, and has run since its restart. A repeated migration runs only briefly."""
     server = "task {restart {condition: RESTART_CONDITION_ON_FAILURE}}"
 
     async def scenario() -> None:
@@ -96,10 +97,10 @@ def test_a_rollback_starts_a_server_that_has_once_exited(*, of_stack: bool) -> N
                 agent.end_programs(task_states.COMPLETE)
             await asyncio.sleep(15)
             await cluster.deploy(stack(single("web", server), single("other")))
-            await request(cluster, restart=True)
+            await request(cluster, restart=True, wait_s=40 if is_server else 8)
             await cluster.deploy(stack(single("web", server + V2)))
             await (roll_back(cluster, 1) if of_stack else cluster.roll_back())
-            assert running(cluster, "web") == [[]]
+            assert running(cluster, "web") == ([[]] if is_server else [])
 
     run(scenario())
 

@@ -3,74 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import io
-import json
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 
-import orch
 from simulation.client_rig import virtual_clocks  # noqa: F401
-from simulation.releases.operations import TIMEOUT_S, Operation
-from simulation.releases.stacks import Shape
-from simulation.releases.world import World
-from simulation.virtual_time import run
+from simulation.releases.pod_rig import CANARY, CHECKED, Pods, entry, side, simulated, web
 
 pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
-Entry = dict[str, Any]
-CHECKED = {"healthcheck": {"test": ["CMD", "true"]}}
-CANARY = {"x-orch": {"canary": {"replicas": 1}}}
-
-
-def entry(role: str, release: int, program: str) -> Entry:
-    return {"image": "box:1", "environment": {"ROLE": role, "RELEASE": release, "PROGRAM": program, "PORT": 80}}
-
-
-def web(release: int, program: str = "good", *, action: str = "pause", **deploy: object) -> Entry:
-    config = {"order": "start-first", "monitor": "10s", "failure_action": action}
-    settings = {"update_config": config, **(deploy or {"replicas": 3})}
-    return entry("site", release, program) | {"deploy": settings} | CHECKED
-
-
-def side(release: int, program: str = "good") -> Entry:
-    return entry("sidecar", release, program) | {"network_mode": "service:web"}
-
-
-class Pods(World):
-    async def release(self, **services: Entry) -> str:
-        stack = orch.load_stack(io.BytesIO(json.dumps({"services": services}).encode()), name="shop")
-        deployment = await self.api.stacks.deploy(stack, prune=True)
-        return await self._status(self.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))
-
-    async def command(self, verb: str, name: str, *arguments: object) -> str:
-        written = await getattr(self.api.services, verb)(f"shop_{name}", *arguments)
-        updates = self.api.services.wait(written.value, timeout_s=TIMEOUT_S, rolling_back=verb == "rollback")
-        return await self._status(updates)
-
-    async def _status(self, updates: Any) -> str:
-        result = await Operation().wait(updates)
-        await self.settle()
-        return result.status
-
-    @property
-    def pods(self) -> list[str]:
-        """For each pod, the releases of the site and of its sidecars."""
-        running = sorted(self.processes.values(), key=lambda each: (each.role != "site", each.service))
-        sites = (each.task_id for each in running if each.role == "site")
-        return sorted("".join(str(p.release) for p in running if key in (p.task_id, p.partner_id)) for key in sites)
-
-
-def simulated(scenario: Callable[[Pods], Awaitable[None]]) -> Callable[[], None]:
-    async def main() -> None:
-        world = Pods(Shape())
-        await world.start()
-        try:
-            await scenario(world)
-        finally:
-            await world.finish()
-
-    return lambda: run(main())
 
 
 @simulated
@@ -116,12 +55,12 @@ async def test_a_rollback_undoes_only_the_last_release(world: Pods) -> None:
 
 @simulated
 async def test_a_late_crash_of_the_sidecar_rolls_back_the_pod(world: Pods) -> None:
-    """It costs one pod, although the owner is healthy."""
+    """It costs no pod, although the owner is healthy."""
     await world.release(web=web(1, action="rollback"), side=side(1))
     before = set(world.processes)
     assert await world.release(web=web(2, action="rollback"), side=side(2, "crashes late")) == "failed"
     assert world.pods == ["11"] * 3
-    assert len(before & set(world.processes)) == 4
+    assert set(world.processes) == before
 
 
 @simulated

@@ -56,3 +56,9 @@ def test_scaling_fails_if_a_slot_of_the_candidate_is_down() -> None:
     """After a stop-first update has failed, the service does not have the replicas that were asked for."""
     story = play(Shape(order="stop-first"), Deploy(), Deploy("crashes"), Scale(4))
     assert story.last.result.status == "failed"
+
+
+def test_scaling_does_not_count_an_additional_canary() -> None:
+    """After scaling up and down, the paused canary and the stable task have different slots."""
+    story = play(Shape(replicas=1, canary=True), Deploy(), Deploy(), Pause(), Scale(3), Scale(1))
+    assert story.last.result.status == "done"

@@ -19,7 +19,7 @@ from orch_manager.control_loops.orchestrator import (
 )
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.turn import Turn
-from orch_manager.releases.completed_work import is_one_shot, may_complete
+from orch_manager.releases.completed_work import counts_as_server_ms, has_just_completed, may_complete
 from orch_manager.releases.judge import needs_verdict, record_verdict
 from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
@@ -63,11 +63,14 @@ def global_nodes(context: ServiceContext) -> set[str]:
 
 
 def _reconcile_replicated(turn: Turn) -> None:
-    for decide in (moves.decide, slots.decide):
-        if not _change_tasks(turn, decide(turn.context())):
-            return
-    if not is_waiting(turn.service):
-        _advance_update(turn, *rolling_update.decide(sharers.with_sharer_tasks(turn.transaction, turn.context())))
+    if not _change_tasks(turn, moves.decide(turn.context())):
+        return
+    if _change_tasks(turn, slots.decide(_pod_context(turn))) and not is_waiting(turn.service):
+        _advance_update(turn, *rolling_update.decide(_pod_context(turn)))
+
+
+def _pod_context(turn: Turn) -> ServiceContext:
+    return sharers.with_sharer_tasks(turn.transaction, turn.context())
 
 
 def _reconcile_global(turn: Turn) -> None:
@@ -112,12 +115,17 @@ def _record_completion(turn: Turn) -> None:
     service = turn.service
     if is_standalone(service) or not may_complete(service) or not is_converted(cluster_of(turn.transaction)):
         return
-    has_completed = is_one_shot(service, turn.context().tasks, turn.transaction.now_unix_ms)
-    if has_completed == service.has_completed:
+    tasks = turn.context().tasks
+    if service.has_completed:
+        due_ms = counts_as_server_ms(service, tasks)
+        if due_ms is None or turn.transaction.now_unix_ms < due_ms:
+            turn.wake_at(due_ms)
+            return
+    elif not has_just_completed(service, tasks):
         return
     if turn.transaction.can_stage(Service, service.id):
         edited = copy_of(service)
-        edited.has_completed = has_completed
+        edited.has_completed = not service.has_completed
         turn.transaction.stage(edited)
     else:
         turn.is_unfinished = True

@@ -19,7 +19,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_global, slot_of
 from orch_model.services.pods import keeps_partner, partner_of, pod_version
-from orch_model.services.releases import ROLLING
+from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 
@@ -106,14 +106,14 @@ def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
 
 def with_sharer_tasks(reader: StoreReader, context: ServiceContext) -> ServiceContext:
     """Adds what the rollout of a pod's owner needs to know about the other members."""
-    if context.service.update_status.state not in ROLLING:
+    if context.service.update_status.state not in UNFINISHED:
         return context
     by_slot: dict[Slot, list[Task]] = {}
     for sharer in rollout_members(reader, context.service)[1:]:
         for task in reader.find(Task, service_id=sharer.id):
             if belongs_to(task, sharer):
                 by_slot.setdefault(slot_of(task), []).append(task)
-    return replace(context, sharer_tasks=by_slot)
+    return replace(context, sharer_tasks=by_slot) if by_slot else context
 
 
 def decide(reader: StoreReader, context: ServiceContext) -> Decisions:

@@ -50,6 +50,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_model.services.moves import ARRIVING, LEAVING
+from orch_model.services.releases import is_paused_by_failure
 from orch_model.services.revisions import AnyRevision, belongs_to, is_waiting
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, RestartPolicy
@@ -102,7 +103,21 @@ class Slots:
 
     def takeover_time_ms(self, task: Task) -> int:
         """Returns when a running task displaces the outdated one of its slot."""
-        return takeover_time_ms(task, self.service, self._reach)
+        if not shares_slots(self.service) or not belongs_to(task, self.service) or task.id in self.deferred:
+            return 0
+        if self.updated is None:  # the rollout is under way, so one task that has passed speaks for all
+            return self._first_takeover_ms
+        return self._own_takeover_ms(task)
+
+    @cached_property
+    def _first_takeover_ms(self) -> int:
+        if self.context.resting_done:
+            return 0
+        new = (task for task in self.context.tasks if task_states.is_serving(task) and belongs_to(task, self.service))
+        return min(map(self._own_takeover_ms, new), default=0)
+
+    def _own_takeover_ms(self, task: Task) -> int:
+        return takeover_time_ms([task, *self.context.sharer_tasks.get(slot_of(task), ())], self.service)
 
     def is_stable(self, slot: Slot) -> bool:
         """Returns whether a held rollout leaves a slot to the stable revision."""
@@ -405,7 +420,11 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
             is_older = other.id in slots.deferred or (slots.is_outdated(other) and not slots.is_outdated(best))
             if is_older and (best.status.state != task_states.RUNNING or _is_last_stable(slots, other)):
                 continue
-            if is_older and slots.context.now_ms < slots.takeover_time_ms(best):
+            if is_older and slots.is_outdated(other) and slots.context.now_ms < slots.takeover_time_ms(best):
+                if is_paused_by_failure(slots.service):  # it would get requests between its crashes
+                    decisions.actions.append(SetDesired(best, task_states.SHUTDOWN, "its update has failed"))
+                    shut_down.add(best.id)
+                    break
                 decisions.wake_at(slots.takeover_time_ms(best))
                 continue
             decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
@@ -428,10 +447,10 @@ def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
     for slot, live in slots.live.items():
         left = [task for task in live if task.id not in shut_down]
         has_successor = len(left) > 1 or slot in replaced
-        is_updated = len(left) > 1 and any(map(slots.is_outdated, left))
+        has_outdated = len(left) > 1 and any(map(slots.is_outdated, left))
         for task in left:
             is_deferred = task.id in slots.deferred
-            is_successor = task.move.state == ARRIVING or (is_updated and not slots.is_outdated(task))
+            is_successor = task.move.state == ARRIVING or (has_outdated and not slots.is_outdated(task))
             is_active = is_deferred or (has_successor and task_states.is_serving(task) and not is_successor)
             if is_active != bool(task.handover_since_unix_ms):
                 decisions.actions.append(SetHandover(task, is_active))

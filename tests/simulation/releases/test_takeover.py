@@ -1,0 +1,77 @@
+"""When the new task of a start-first rollout displaces the old one, if no health check vouches for it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from simulation.releases.pod_rig import Entry, Pods, entry, side, simulated, web
+
+pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
+
+
+def unchecked(release: int, program: str = "good", *, replicas: int = 1) -> Entry:
+    config = {"order": "start-first", "monitor": "60s", "parallelism": 0}
+    return entry("site", release, program) | {"deploy": {"replicas": replicas, "update_config": config}}
+
+
+@simulated
+async def test_a_failed_candidate_leaves_the_slot_to_the_old_task(world: Pods) -> None:
+    """It does not keep restarting beside it, where it would get requests. A second deploy tries again."""
+    await world.release(web=unchecked(1))
+    before = set(world.processes)
+    for _ in range(2):
+        assert await world.release(web=unchecked(2, "crashes late")) == "failed"
+        assert any(each.release == 2 for each in world.facts.started)
+        world.facts.started.clear()
+        await asyncio.sleep(120)
+        assert (set(world.processes), world.facts.started) == (before, [])
+        [problem] = await world.api.cluster.status("shop")
+        assert problem.command == "orch service rollback shop_web"
+        assert problem.task_id, "the status must still show the crash"
+
+
+@simulated
+async def test_added_replicas_do_not_vouch_for_a_candidate(world: Pods) -> None:
+    """They run between their crashes, but none has lasted."""
+    await world.release(web=unchecked(1))
+    before = set(world.processes)
+    assert await world.release(web=unchecked(2, "crashes late", replicas=4)) == "failed"
+    assert before <= set(world.processes)
+
+
+@simulated
+async def test_the_old_pod_stays_until_the_new_sidecar_has_lasted(world: Pods) -> None:
+    """The health of the owner is not enough."""
+    await world.release(web=web(1, replicas=1), side=side(1))
+    assert await world.release(web=web(2, replicas=1), side=side(2, "crashes late")) == "failed"
+    assert world.pods == ["11"]
+
+
+@simulated
+async def test_two_writers_do_not_overlap_for_the_monitor_period(world: Pods) -> None:
+    """That also holds for a sharer's bind mount."""
+    writer = {"volumes": ["/srv/db:/data"], "deploy": {"update_config": {"order": "start-first"}}}
+    await world.release(web=unchecked(1), side=side(1) | writer)
+    release = asyncio.create_task(world.release(web=unchecked(2), side=side(2) | writer))
+    await asyncio.sleep(10)
+    assert world.pods == ["22"]
+    assert await release == "done"
+
+
+@simulated
+async def test_a_drain_does_not_wait_for_the_monitor_period(world: Pods) -> None:
+    """Both tasks of the slot are on the drained node, so neither can take over from the other."""
+    for node in world.nodes[1:]:
+        await world.api.nodes.drain(node.node_id)
+    await world.release(web=unchecked(1))
+    release = asyncio.create_task(world.release(web=unchecked(2)))
+    await asyncio.sleep(5)
+    assert world.pods == ["1", "2"]
+    await world.api.nodes.activate("node1")
+    await world.api.nodes.drain("node0")
+    await asyncio.sleep(15)
+    assert (world.pods, world.nodes[0].processes) == (["2"], {})
+    assert await release == "done"
