@@ -93,6 +93,17 @@ def keep_entrances(edited: Service, service: Service) -> None:
         edited.endpoint.ports.extend(ports_among((_entrances((), service.endpoint.ports) | returned).values()))
 
 
+def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
+    """Leads what a giver still holds to the ports of the revision that it has returned to, which is `spec`."""
+    restored, listed = _declared(edited, spec), _by_key(edited.entrances)
+    for key in listed.keys() & restored.keys():
+        if listed[key].is_given and listed[key].route.port and restored[key].route.port:
+            listed[key].route.port = restored[key].route.port
+        elif listed[key].is_given and listed[key].HasField("port"):
+            listed[key].port.target_port = restored[key].port.target_port
+    _store(edited, listed)
+
+
 # ---- between the services of a stack -----------------------------------------------------------------
 
 

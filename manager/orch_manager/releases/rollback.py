@@ -7,7 +7,7 @@ keeps the replica count. Slots that still run the restored revision keep their t
 from __future__ import annotations
 
 from orch_manager.releases.completed_work import skip_run
-from orch_manager.releases.entrances import keep_entrances
+from orch_manager.releases.entrances import keep_entrances, restore_given_targets
 from orch_manager.releases.revisions import return_to_stable
 from orch_manager.state.containers import taken_ports
 from orch_manager.state.objects import copy_spec
@@ -105,6 +105,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     status.is_automatic_rollback = True
     if is_converted(cluster_of(reader)):
         keep_entrances(edited, service)
+        restore_given_targets(edited, service.previous.spec)
     return edited
 
 

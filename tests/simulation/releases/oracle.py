@@ -112,8 +112,13 @@ class Story:
 
     def runs(self, file: File) -> bool:
         """Returns whether the site runs, and all its tasks are those of a file."""
-        found = {(each.service, each.release, each.password) for each in self.now.of("site")}
-        sidecars = {each.release for each in self.now.of("sidecar")}
+        sites = self.now.of("site")
+        if self.shape.one_per_node and min(self.counts) > len(self.world.usable_nodes):
+            # The release cannot succeed without all its replicas, so a renamed site's predecessor stays.
+            sites = [each for each in sites if each.service == f"shop_{file.name}"]
+        left_out = {each.task_id for each in self.now.of("site") if each not in sites}
+        found = {(each.service, each.release, each.password) for each in sites}
+        sidecars = {each.release for each in self.now.of("sidecar") if each.partner_id not in left_out}
         return found == {(f"shop_{file.name}", file.release, file.password)} and sidecars <= {file.release}
 
 
@@ -137,9 +142,10 @@ def _has_given_way(story: Story) -> bool:
 
 
 def _has_nowhere_to_run(story: Story) -> bool:
-    """Returns whether a global site has lost all its nodes, and has never had a stable revision to keep."""
+    """Returns whether the site has stopped for a version without a node, and has never had a stable revision."""
     is_unplaceable = any(step.file.program == "unplaceable" for step in story.recent)
-    return story.shape.replicas == "global" and is_unplaceable and "succeeded" not in story.before.history.values()
+    stops_first = story.shape.replicas == "global" or story.shape.order == "stop-first"
+    return stops_first and is_unplaceable and "succeeded" not in story.before.history.values()
 
 
 def _has_stopped_for_successor(story: Story) -> bool:

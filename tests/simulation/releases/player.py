@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import ExitStack, closing
 
 from simulation.releases import operations as ops
@@ -26,6 +27,17 @@ class ViolationError(AssertionError):
         self.story = story
 
 
+class _Errors(logging.Handler):
+    """Collects logged exceptions. The manager survives them, so no invariant might notice one."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.ERROR)
+        self.found: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.found.append(self.format(record))
+
+
 class Player:
     """One sequence, in an event loop of its own."""
 
@@ -34,6 +46,9 @@ class Player:
         self.story = Story(self._world)
         self._script = [str(shape)]
         self._exits = ExitStack()
+        self._errors = _Errors()
+        logging.getLogger("orch").addHandler(self._errors)
+        self._exits.callback(logging.getLogger("orch").removeHandler, self._errors)
         self._exits.enter_context(untimed_batches())
         self._runner = self._exits.enter_context(asyncio.Runner(loop_factory=VirtualTimeLoop))
         self._runner.run(self._world.start())
@@ -64,6 +79,7 @@ class Player:
             return
         world.requests_per_s = world.requests_per_s or ops.Visit().requests_per_s
         await world.settle()
+        assert not self._errors.found, self._errors.found[0]
         story.before, story.now = story.now, await world.look()
         story.started, world.facts.started = world.facts.started, []
         for invariant in INVARIANTS:

@@ -214,6 +214,26 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         LoseNode(0),
         Promote(),
     ),
+    "unplaced-replica-of-a-candidate-blocks-rollback": (
+        Shape(replicas=3, one_per_node=True, route=True, pod=True),
+        Deploy(),
+        Drain(1),
+        Deploy(),
+        Deploy(hurry=True, new_port=True),
+        RollBackStack(to=1),
+    ),
+    "retiring-service-rolls-back-to-another-port": (
+        Shape(replicas=3, order="stop-first", failure_action="rollback", route=True, port=True, canary=True),
+        Deploy(),
+        Deploy("answers 500", new_port=True, hurry=True),
+        Deploy("crashes", rename=True, new_port=True),
+    ),
+    "pause-of-a-waiting-canary-loops": (
+        Shape(replicas=1, one_per_node=True, canary=True, pod=True, migration="one-shot"),
+        Deploy(),
+        Deploy("crashes", new_port=True, hurry=True),
+        Pause(),
+    ),
     "new-service-is-not-monitored": (Shape(), Deploy("crashes late")),
     "waiting-service-stops-scheduled-job": (
         Shape(migration="job", schedule=True),

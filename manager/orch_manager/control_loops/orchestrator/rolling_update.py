@@ -103,15 +103,18 @@ def _first_batch_end_ms(slots: Slots) -> int:
 
 
 def _unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
-    """Counts the outdated slots that have no node, although their version runs elsewhere."""
+    """Counts the outdated slots that have no node, although a task with the same needs runs elsewhere."""
     serving = [task for task in slots.context.tasks if task_states.is_serving(task)]
 
     def lacks_only_room(task: Task) -> bool:
-        return is_unplaced(task) and any(
-            other.spec_version == task.spec_version and other.spec.placement == task.spec.placement for other in serving
-        )
+        return is_unplaced(task) and any(_has_same_needs(other, task) for other in serving)
 
     return sum(all(map(lacks_only_room, slots.live[slot])) for slot in outdated)
+
+
+def _has_same_needs(one: Task, other: Task) -> bool:
+    has_same_size = one.spec.resources.reservations == other.spec.resources.reservations
+    return has_same_size and one.spec.placement == other.spec.placement
 
 
 def _left_without_node(slots: Slots) -> set[Slot]:

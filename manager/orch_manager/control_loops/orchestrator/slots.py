@@ -258,8 +258,14 @@ def _split(context: ServiceContext) -> tuple[ServiceContext | None, ServiceConte
 def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a service, except for those that `rolling_update.decide` chooses."""
     stable, rest = _split(context)
-    decisions = _decide(Slots(rest))
+    slots = Slots(rest)
+    decisions = _decide(slots)
     if stable is not None:
+        if stable_version.has_additional_canaries(context.service, slots.desired_count):
+            # A pause leaves a slot without a canary to the stable revision, which has a task there already.
+            decisions.actions = [
+                each for each in decisions.actions if not (isinstance(each, Create) and each.is_stable)
+            ]
         own = _decide(Slots(stable))
         decisions.actions += own.for_stable_revision().actions
         if own.wake_ms is not None:

@@ -24,11 +24,16 @@ def changes_nodes(service: Service) -> bool:
     return constraints_of(service.spec.task) != constraints_of(service.previous.spec.task)
 
 
+def has_additional_canaries(service: Service, replicas: int) -> bool:
+    """Returns whether the stable revision keeps all its slots, and the canaries run beside it."""
+    _, are_additional = canary_count(service, replicas)
+    return has_canary(service) and is_held(service) and are_additional
+
+
 def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None, ServiceContext]:
     """Returns those tasks as a service of their own, or None if there are none, and the rest."""
     service = context.service
-    _, are_additional = canary_count(service, replicas)
-    if has_canary(service) and is_held(service) and are_additional:
+    if has_additional_canaries(service, replicas):
         stable = without_candidate(service)
         old = [task for task in context.tasks if task.spec_version == stable.spec_version]
         new = [task for task in context.tasks if task.spec_version != stable.spec_version and is_recent(task, service)]
