@@ -40,12 +40,11 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     """Returns why pruned services cannot run beside those that a deploy writes, by ID."""
     successors: dict[str, str] = {}
     pod_versions: dict[str, int] = {}
-    #: By the name of a pod's former member, a sharer that cannot run in both the old and the new pods.
-    single_writers: dict[str, Service] = {}
+    #: By the name of a sharer's former partner, why its pods would be incomplete.
+    deserted: dict[str, str] = {}
     for service in written:
         pod_versions[name_of(service)] = pod_version(service)
-        if has_fallback(service) and not keeps_partner(service) and exclusive_volume(service.spec):
-            single_writers[partner_of(service.previous.spec.task)] = service
+        deserted.update(_deserted_partners(service, reader.get(Service, service.id) or Service()))
         # What two services have shared before, they can go on sharing.
         before = _present_uses(reader.get(Service, service.id))
         successors |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
@@ -64,13 +63,22 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         partner = partner_of(service.spec.task)
         if pod_versions.get(partner, pod_version(service)) != pod_version(service):
             held.discard(_place_in_pod(partner))  # it stays in the old pods, and its successor joins the new ones
-        if sharer := single_writers.get(name_of(service)):
-            reasons[service.id] = f"{name_of(sharer)} leaves its pod with volume {exclusive_volume(sharer.spec)}"
+        if name_of(service) in deserted:
+            reasons[service.id] = deserted[name_of(service)]
         if use := min(_clashes(held, successors, ordered), default=""):
             reasons[service.id] = f"{successors[use]} takes over {use}"
             for member in pod_services(reader, service):
                 reasons.setdefault(member.id, f"it is in a pod with {name_of(service)}")
     return reasons
+
+
+def _deserted_partners(sharer: Service, stored: Service) -> Iterator[tuple[str, str]]:
+    """Yields the former partners beside which a sharer cannot go on running, each with the reason."""
+    former, oldest = partner_of(sharer.previous.spec.task), partner_of(stored.previous.spec.task)
+    if has_fallback(sharer) and not keeps_partner(sharer) and exclusive_volume(sharer.spec):
+        yield former, f"{name_of(sharer)} leaves its pod with volume {exclusive_volume(sharer.spec)}"
+    if oldest not in ("", former, partner_of(sharer.spec.task)):  # a service keeps only two revisions
+        yield oldest, f"{name_of(sharer)} no longer has the version that ran in its pod"
 
 
 def _present_uses(service: Service | None) -> set[str]:

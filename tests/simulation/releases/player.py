@@ -47,8 +47,9 @@ class Player:
         self._script = [str(shape)]
         self._exits = ExitStack()
         self._errors = _Errors()
-        logging.getLogger("orch").addHandler(self._errors)
-        self._exits.callback(logging.getLogger("orch").removeHandler, self._errors)
+        logger = logging.getLogger("orch")  # noqa: TID251 -- the parent of all that `loggers.get` returns
+        logger.addHandler(self._errors)
+        self._exits.callback(logger.removeHandler, self._errors)
         self._exits.enter_context(untimed_batches())
         self._runner = self._exits.enter_context(asyncio.Runner(loop_factory=VirtualTimeLoop))
         self._runner.run(self._world.start())

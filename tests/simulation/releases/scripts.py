@@ -234,6 +234,19 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy("crashes", new_port=True, hurry=True),
         Pause(),
     ),
+    "retiring-pod-outlives-its-sidecar": (
+        Shape(pod=True, migration="job", waits=False),
+        Deploy(),
+        Deploy(migration="fails", rename=True),
+        Deploy("crashes"),
+    ),
+    "added-replica-without-a-node-blocks-update": (
+        Shape(replicas=3, one_per_node=True),
+        Deploy(),
+        Scale(2),
+        Drain(2),
+        Deploy(),
+    ),
     "new-service-is-not-monitored": (Shape(), Deploy("crashes late")),
     "waiting-service-stops-scheduled-job": (
         Shape(migration="job", schedule=True),

@@ -103,13 +103,14 @@ def _first_batch_end_ms(slots: Slots) -> int:
 
 
 def _unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
-    """Counts the outdated slots that have no node, although a task with the same needs runs elsewhere."""
+    """Counts the outdated and added slots without a node, although a task with the same needs runs elsewhere."""
     serving = [task for task in slots.context.tasks if task_states.is_serving(task)]
 
     def lacks_only_room(task: Task) -> bool:
         return is_unplaced(task) and any(_has_same_needs(other, task) for other in serving)
 
-    return sum(all(map(lacks_only_room, slots.live[slot])) for slot in outdated)
+    added = (slot for slot in slots.live if not any(task.node_id for task in slots.all[slot]))
+    return sum(all(map(lacks_only_room, slots.live[slot])) for slot in {*outdated, *added})
 
 
 def _has_same_needs(one: Task, other: Task) -> bool:
