@@ -26,7 +26,7 @@ ROLLBACK_STATES: Final = (
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
 )
-#: The fields of a service in which the leader keeps its own records. No user waits for a change to them.
+#: The fields of a service in which the leader keeps its own records. A change to them is not an update.
 RECORD_FIELDS: Final = ("outcome", "trial", "stable_revision", "previous", "has_completed", "entrances", "certificates")
 _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
 

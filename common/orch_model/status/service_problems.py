@@ -357,15 +357,12 @@ class _Check:
     def _paused_update(self, caused_by: str) -> Finding:
         """Adds the crash to a pause that no other problem explains, because the failed task has not been restarted."""
         finding = findings.paused_update(self.service, caused_by)
-        crashed = last_exit(
-            each for each in self._tasks if belongs_to(each, self.service) and each.status.state in _FAILURES
-        )
+        failed = (each for each in self._tasks if each.status.state in _FAILURES)
+        crashed = last_exit(each for each in failed if belongs_to(each, self.service))
         if caused_by or crashed is None or not is_paused_by_failure(self.service):
             return finding
-        cause = (
-            f"{finding.cause} ({self._snapshot.task_name(crashed)}: {crashed.status.error or crashed.status.message})"
-        )
-        return replace(finding, cause=cause, task=crashed)
+        name, why = self._snapshot.task_name(crashed), crashed.status.error or crashed.status.message
+        return replace(finding, cause=f"{finding.cause} ({name}: {why})", task=crashed)
 
     def _follows_canary(self) -> bool:
         """Returns whether its stack has a canary, which its dependants may wait for as long as the user likes."""

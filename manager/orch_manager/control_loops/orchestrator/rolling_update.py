@@ -104,18 +104,20 @@ def _first_batch_end_ms(slots: Slots) -> int:
 
 def _unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
     """Counts the outdated and added slots without a node, although a task with the same needs runs elsewhere."""
-    serving = [task for task in slots.context.tasks if task_states.is_serving(task)]
+    if not any(map(is_unplaced, slots.context.tasks)):
+        return 0
+    met = {_needs(task) for task in slots.context.tasks if task_states.is_serving(task)}
 
     def lacks_only_room(task: Task) -> bool:
-        return is_unplaced(task) and any(_has_same_needs(other, task) for other in serving)
+        return is_unplaced(task) and _needs(task) in met
 
     added = (slot for slot in slots.live if not any(task.node_id for task in slots.all[slot]))
     return sum(all(map(lacks_only_room, slots.live[slot])) for slot in {*outdated, *added})
 
 
-def _has_same_needs(one: Task, other: Task) -> bool:
-    has_same_size = one.spec.resources.reservations == other.spec.resources.reservations
-    return has_same_size and one.spec.placement == other.spec.placement
+def _needs(task: Task) -> tuple[bytes, bytes]:
+    """Returns what a task asks of its node, as a key."""
+    return task.spec.placement.SerializeToString(), task.spec.resources.reservations.SerializeToString()
 
 
 def _left_without_node(slots: Slots) -> set[Slot]:
@@ -334,6 +336,8 @@ def _any_running(tasks: Iterable[Task]) -> bool:
 def _can_resize_in_place(slots: Slots, task: Task) -> bool:
     """Returns whether a running task only needs new limits, and its node has not rejected them."""
     service = slots.context.service
+    if service.spec.task.resources.limits == service.previous.spec.task.resources.limits:
+        return False  # the usual case, which needs no comparison of whole specs
     keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
     return (
         task.status.state == task_states.RUNNING == task.desired_state
@@ -341,8 +345,6 @@ def _can_resize_in_place(slots: Slots, task: Task) -> bool:
         and task.id not in slots.misplaced
         and service.HasField("previous")
         and task.spec_version == service.previous.spec_version
-        and service.previous.spec.task.resources.limits
-        != service.spec.task.resources.limits  # far cheaper than the next test
         and effects.only_limits_differ(service.previous.spec, service.spec)
     )
 
