@@ -283,7 +283,7 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
 
 
 def _served_endpoint(service: Service) -> Endpoint:
-    return Endpoint(ports=served_ports(service), virtual_ips=service.endpoint.virtual_ips)
+    return Endpoint(spec=service.endpoint.spec, ports=served_ports(service), virtual_ips=service.endpoint.virtual_ips)
 
 
 def _is_broken(task: Task, ended: list[Task]) -> bool:
