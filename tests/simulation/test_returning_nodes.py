@@ -68,6 +68,7 @@ def test_tasks_that_could_not_move_are_kept(by: str, replicas: int) -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("change", ["update", "scale", "move", "crash"])
 def test_changes_during_the_outage_apply(change: str) -> None:
     """A task is not kept if it is outdated, surplus, running elsewhere or no longer running."""
@@ -93,6 +94,7 @@ def test_changes_during_the_outage_apply(change: str) -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("change", ["held", "superseded"])
 def test_a_task_is_not_kept_on_a_copy_that_was_taken_from_it(change: str) -> None:
     """A move or a restore during the outage stops the task, although its replacement has no node yet."""
@@ -119,6 +121,7 @@ def test_a_task_is_not_kept_on_a_copy_that_was_taken_from_it(change: str) -> Non
     run(scenario())
 
 
+@pytest.mark.promise
 def test_a_standalone_container_is_kept() -> None:
     """A container with ``--rm`` and no restart policy survives an outage of its node."""
 
@@ -137,6 +140,7 @@ def test_a_standalone_container_is_kept() -> None:
     run(scenario())
 
 
+@pytest.mark.promise
 def test_a_paused_update_does_not_reach_a_returning_node() -> None:
     """A short outage does not replace a working task with the version that has failed in another slot."""
 

@@ -92,6 +92,7 @@ def test_a_single_change_costs_the_same_in_a_larger_cluster() -> None:
         assert_no_growth(small[name], large[name], factor=1.15)
 
 
+@pytest.mark.promise
 def test_a_large_service_costs_the_same_per_task() -> None:
     """Its deploy and its update take linear work, and a failure takes constant work."""
 
@@ -123,6 +124,7 @@ async def complete(loops: BareLoops, tasks: list[Task]) -> None:
     )
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("shape", ["job", "global job", "canary", "paused", "dependency"])
 def test_the_end_of_a_task_costs_the_same_among_more_tasks(shape: str) -> None:
     async def cost(size: int) -> Counter[str]:
@@ -181,6 +183,7 @@ def test_a_change_to_many_slots_costs_the_same_per_slot(shape: str, monkeypatch:
     assert_no_growth(run(cost(32)), run(cost(128)), factor=4.6)
 
 
+@pytest.mark.promise
 def test_admission_reads_the_cluster_once_for_all_services() -> None:
     """A further service in a deploy costs the same, however many nodes and services there are."""
 
@@ -207,6 +210,7 @@ def test_admission_reads_the_cluster_once_for_all_services() -> None:
     assert_no_growth(run(further_services(3)), run(further_services(40)), factor=1.05)
 
 
+@pytest.mark.promise
 def test_steps_are_bounded() -> None:
     """No entry of the loops is large, whether tasks are created, replaced or removed."""
 
@@ -318,6 +322,7 @@ def test_leaving_out_slots_changes_no_decision(seed: int, monkeypatch: pytest.Mo
         assert narrowed == whole
 
 
+@pytest.mark.promise
 def test_a_retry_stops_at_the_first_tasks_of_a_service_that_still_find_no_node() -> None:
     """A crash loop beside many pending tasks must not filter all nodes for each. New room is still used in full."""
 

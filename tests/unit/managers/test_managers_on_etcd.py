@@ -74,6 +74,7 @@ def test_a_joiner_waits_for_its_certificate_with_the_sealing_key_locked(tmp_path
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_only_a_desired_manager_gets_the_sealing_key(tmp_path: Path, etcd: EtcdServer) -> None:
     """A manager certificate is not enough, even if its holder claims to ask for a real manager."""
 
@@ -100,6 +101,7 @@ def test_only_a_desired_manager_gets_the_sealing_key(tmp_path: Path, etcd: EtcdS
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_removed_manager_exits_with_the_status_that_prevents_a_restart(tmp_path: Path, etcd: EtcdServer) -> None:
     """The engine's failure decides the exit status, although its leadership changes end first."""
 
@@ -113,6 +115,7 @@ def test_a_removed_manager_exits_with_the_status_that_prevents_a_restart(tmp_pat
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_manager_without_the_state_answers_nothing(tmp_path: Path, etcd: EtcdServer) -> None:
     """Stale reads, backups and CA calls fail with the cause instead of showing an empty cluster, until etcd is back."""
 
@@ -145,6 +148,7 @@ def test_a_manager_without_the_state_answers_nothing(tmp_path: Path, etcd: EtcdS
         asyncio.run(scenario(proxy))
 
 
+@pytest.mark.promise
 def test_the_state_is_erased_only_when_nobody_else_uses_it(tmp_path: Path, etcd: EtcdServer) -> None:
     """A manager that wrongly believes that it is the last one deletes nothing."""
 

@@ -58,6 +58,7 @@ def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_locked_cluster_is_restored_locked(tmp_path: Path) -> None:
     """The new data key is never on the disk in clear text, and the manager starts without the user's help."""
 
@@ -72,6 +73,7 @@ def test_a_locked_cluster_is_restored_locked(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("damage", ["cut", "flipped", "foreign"])
 def test_damaged_backup_writes_nothing(tmp_path: Path, damage: str) -> None:
     """A truncated, altered or unrelated file is rejected before anything is written."""
@@ -188,6 +190,7 @@ def test_a_manager_that_lost_its_disk_joins_under_another_id(tmp_path: Path) -> 
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_demoted_node_cannot_join_raft(tmp_path: Path) -> None:
     """A manager certificate is not enough to join. The node's desired role must also be manager."""
 
