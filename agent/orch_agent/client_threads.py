@@ -13,15 +13,19 @@ from orch_proto.objects_pb2 import Task
 
 _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
-#: The threads of a pool exit when its last call drops the reference to it.
+#: How long a pool outlives a call. Without this, each task of a deploy would make the loop wait for a new thread.
+_LINGER_S: Final = 2.0
+#: The threads of a pool exit when the last reference to it is dropped.
 _pools: Final[WeakValueDictionary[str, ThreadPoolExecutor]] = WeakValueDictionary()
 
 
 async def run_for_client(client: str, function: Callable[[], _T]) -> _T:
     """Runs a function once one of the client's threads is free."""
     pool = _pools.setdefault(client, ThreadPoolExecutor(defaults.CLIENT_THREADS, "client"))
+    loop = asyncio.get_running_loop()
+    loop.call_later(_LINGER_S, lambda _pool: None, pool)
     # A cancelled call keeps running. It must keep its pool alive, or the client would get fresh threads.
-    return await asyncio.get_running_loop().run_in_executor(pool, lambda _pool: function(), pool)
+    return await loop.run_in_executor(pool, lambda _pool: function(), pool)
 
 
 async def run_for_stack(task: Task, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:

@@ -22,6 +22,7 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
     """Checks the running containers among `controllers`, a live view by task ID, until cancelled."""
     limits: dict[TaskController, LayerLimit] = {}
     checks: dict[TaskController, asyncio.Task[None]] = {}
+    loop = asyncio.get_running_loop()
     async with TaskGroup() as group:
         while True:
             await asyncio.sleep(until_tick_s(CHECK_INTERVAL_S))
@@ -30,9 +31,13 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
             # A layer with very many files takes long to measure. The others do not wait for it.
             checks = {task: check for task, check in checks.items() if not check.done()}
             unchecked = {task: limit for task, limit in limits.items() if task not in checks}
-            if unchecked:
-                for task in await asyncio.to_thread(_due, unchecked):
-                    checks[task] = group.create_task(_check(task, limits[task]))
+            if not unchecked:
+                continue
+            # Checks that run side by side compete for the GIL. They take turns, unless that would delay the round.
+            deadline_s = loop.time() + CHECK_INTERVAL_S / 2
+            for task in await asyncio.to_thread(_due, unchecked):
+                checks[task] = group.create_task(_check(task, limits[task]))
+                await asyncio.wait([checks[task]], timeout=max(deadline_s - loop.time(), 0))
 
 
 def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit:

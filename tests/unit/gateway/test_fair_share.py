@@ -75,3 +75,12 @@ atexit.register(lambda: print(resource.getrlimit(resource.RLIMIT_NOFILE)))
 main()
 """
     assert subprocess.check_output([sys.executable, "-c", script, "--help"]).endswith(b"(1024, 1024)\n")
+
+
+def test_calls_that_follow_each_other_share_threads() -> None:
+    """Removing a hundred tasks does not start a hundred threads."""
+
+    async def threads() -> set[threading.Thread]:
+        return {await run_for_client("c", threading.current_thread) for _ in range(100)}
+
+    assert len(asyncio.run(threads())) <= defaults.CLIENT_THREADS
