@@ -2,6 +2,7 @@
 
 - `changes` takes a new spec, and `revisions` decides which revision is stable and which is the candidate.
 - `dependencies` holds a candidate back, and `slots` says which revision each slot gets meanwhile and afterwards.
+- `first_batch` says when a candidate may spread.
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `pods` and `pod_versions` give a pod one rollout.
 - `entrances` keeps and moves routes and ports, and `retirement` removes pruned services last.

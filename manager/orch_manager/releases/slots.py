@@ -10,14 +10,14 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from orch_manager.state import task_states
 from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources
-from orch_model.services.modes import Slot, is_job, monitor_ms
+from orch_model.services.modes import Slot, is_job
 from orch_model.services.pods import keeps_partner
-from orch_model.services.releases import effective_config, has_candidate
+from orch_model.services.releases import has_candidate
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import (
     AnyRevision,
@@ -30,13 +30,10 @@ from orch_model.services.revisions import (
 from orch_model.services.slots import is_unplaced
 from orch_model.services.verdict import MAY_COMPLETE
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import (
-    HEALTH_STATE_HEALTHY,
     RESTART_CONDITION_NONE,
     UPDATE_ORDER_START_FIRST,
     UPDATE_STATE_PAUSED,
-    UPDATE_STATE_UPDATING,
 )
 
 
@@ -48,7 +45,7 @@ class Reach:
     tasks: Mapping[Slot, Sequence[Task]]
     #: While the rollout `is_held`, the slots that the candidate has. Otherwise None.
     candidate_slots: set[Slot] | None
-    #: See `is_in_first_batch`.
+    #: Whether the stable revision can get tasks, and no replica of the candidate has passed (see `first_batch`).
     is_in_first_batch: bool
 
 
@@ -77,32 +74,6 @@ def is_held(service: Service) -> bool:
 def shares_slots(service: Service) -> bool:
     """Returns whether both the stable revision and a candidate can get tasks."""
     return has_candidate(service) and not is_waiting(service) and keeps_partner(service)
-
-
-def is_in_first_batch(service: Service, tasks: Iterable[Task], now_ms: int) -> bool:
-    """Returns whether a candidate has begun to replace the stable revision, and none of these tasks has passed."""
-    if not shares_slots(service):
-        return False
-    new = (task for task in tasks if task_states.is_serving(task) and belongs_to(task, service))
-    return all(now_ms < monitored_until_ms(task, service) for task in new)
-
-
-def monitored_until_ms(task: Task, service: Service) -> int:
-    """Returns when a running task has shown that its revision does not crash early, or 0 if that is known already."""
-    is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
-    if is_rollback or task.status.health.state == HEALTH_STATE_HEALTHY:
-        return 0
-    return task.running_since_unix_ms + monitor_ms(effective_config(service))
-
-
-def takeover_time_ms(pod: Sequence[Task], service: Service) -> int:
-    """Returns when the running candidate of a start-first rollout displaces an old task. 0 means at once.
-
-    `pod` has the candidate's task, and those of its sharers.
-    """
-    if any(written_sources(ServiceSpec(task=task.spec)) for task in pod):
-        return 0  # two writers must overlap as briefly as possible
-    return max(monitored_until_ms(task, service) for task in pod)
 
 
 def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:

@@ -27,7 +27,7 @@ from orch_manager.control.stacks.snapshots import snapshot
 from orch_manager.control.stacks.specs import in_dependency_order
 from orch_manager.control.stacks.volume_warnings import two_writers
 from orch_manager.control_loops.orchestrator import jobs
-from orch_manager.control_loops.orchestrator.slots import Slots
+from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.releases.changes import with_new_run, with_new_spec
 from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting

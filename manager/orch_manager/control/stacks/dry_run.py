@@ -11,7 +11,7 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
-from orch_manager.control_loops.orchestrator.slots import Slots
+from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place

@@ -19,9 +19,10 @@ from typing import Final
 from orch_manager.control_loops.orchestrator import rolling_update, stable_version
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
-from orch_manager.control_loops.orchestrator.slots import desired_replicas, is_eligible
+from orch_manager.control_loops.orchestrator.slot_table import desired_replicas, is_eligible
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
-from orch_manager.releases.slots import is_held, monitored_until_ms
+from orch_manager.releases.first_batch import monitored_until_ms
+from orch_manager.releases.slots import is_held
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState, current_run

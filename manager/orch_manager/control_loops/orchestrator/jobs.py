@@ -19,7 +19,7 @@ from itertools import filterfalse, islice
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
-from orch_manager.control_loops.orchestrator.slots import Slots
+from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
 from orch_manager.state import task_states
 from orch_model.job_runs import describe_run, is_between_runs
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
@@ -41,7 +41,7 @@ def counted_nodes(context: ServiceContext) -> set[str]:
     """Returns the IDs of a global job's nodes: those that are eligible or already have a task or result."""
     run = current_run(context.service, context.tasks)
     started = {slot.task.node_id for slot in run.values() if slot.state is not SlotState.RETRY}
-    return started.union(slots.eligible_nodes(context.service, context.nodes))
+    return started.union(eligible_nodes(context.service, context.nodes))
 
 
 def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[Slot]:
@@ -51,7 +51,7 @@ def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[
         return iter(())
     desired: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
     if is_global(service):
-        desired = slots.eligible_nodes(service, context.nodes)
+        desired = eligible_nodes(service, context.nodes)
     shown = filterfalse(context.resting.__contains__, desired)
     return (slot for slot in shown if slot not in run or run[slot].state is SlotState.RETRY)
 

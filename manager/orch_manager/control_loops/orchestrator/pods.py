@@ -22,7 +22,8 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetPlacement,
 )
-from orch_manager.control_loops.orchestrator.slots import Slots, replacement, start_ready_tasks, with_versions
+from orch_manager.control_loops.orchestrator.slot_table import Slots
+from orch_manager.control_loops.orchestrator.slots import replacement, start_ready_tasks, with_versions
 from orch_manager.releases.pods import revision_beside
 from orch_manager.state import task_states
 from orch_manager.state.pods import is_open

@@ -21,9 +21,10 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetPlacement,
 )
-from orch_manager.control_loops.orchestrator.slots import Slots, without_stable_tasks
+from orch_manager.control_loops.orchestrator.slot_table import Slots
+from orch_manager.control_loops.orchestrator.slots import without_stable_tasks
 from orch_manager.releases.requests import baseline_due_ms
-from orch_manager.releases.slots import monitored_until_ms, shares_slots
+from orch_manager.releases.slots import shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
@@ -97,9 +98,7 @@ def _first_batch_end_ms(slots: Slots) -> int:
     context = slots.context
     if context.resting_done or has_canary(context.service):
         return 0
-    new = (task for task in context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
-    pods = ([task, *filter(task_states.is_serving, context.sharer_tasks.get(slot_of(task), ()))] for task in new)
-    return min((max(monitored_until_ms(task, context.service) for task in pod) for pod in pods), default=0)
+    return slots.first_batch(filterfalse(slots.is_outdated, context.tasks)).end_ms()
 
 
 def _unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
-from orch_manager.releases.slots import is_held, is_in_first_batch, is_lost, is_recent, shares_slots
+from orch_manager.releases.first_batch import FirstBatch
+from orch_manager.releases.slots import is_held, is_lost, is_recent, shares_slots
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global
@@ -38,7 +39,7 @@ def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None
         old = [task for task in context.tasks if task.spec_version == stable.spec_version]
         new = [task for task in context.tasks if task.spec_version != stable.spec_version and is_recent(task, service)]
         return replace(context, service=stable, tasks=old), replace(context, tasks=new)
-    if changes_nodes(service) and (is_held(service) or is_in_first_batch(service, context.tasks, context.now_ms)):
+    if changes_nodes(service) and (is_held(service) or not _has_passed(context)):
         constraints = constraints_of(service.spec.task)
         nodes = {
             key: node
@@ -49,3 +50,7 @@ def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None
         new = [task for task in context.tasks if task.node_id not in nodes]
         return replace(context, service=without_candidate(service), tasks=old, nodes=nodes), replace(context, tasks=new)
     return None, context
+
+
+def _has_passed(context: ServiceContext) -> bool:
+    return FirstBatch(context.service, context.tasks, context.sharer_tasks).has_passed(context.now_ms)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
-from orch_manager.control_loops.orchestrator.slots import Slots, start_ready_tasks
+from orch_manager.control_loops.orchestrator.slot_table import Slots
+from orch_manager.control_loops.orchestrator.slots import start_ready_tasks
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.modes import is_current_run

@@ -1,0 +1,201 @@
+"""The tasks of a service by slot, and the questions that the decisions about them have in common."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import cached_property
+from itertools import filterfalse
+
+from orch_manager.control_loops.orchestrator import handover
+from orch_manager.control_loops.orchestrator.decisions import (
+    ServiceContext,
+)
+from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
+from orch_manager.releases.first_batch import FirstBatch
+from orch_manager.releases.slots import (
+    Reach,
+    candidate_slots,
+    is_held,
+    revision_for,
+    serving_service,
+    shares_slots,
+)
+from orch_manager.state import task_states
+from orch_model.services import restart
+from orch_model.services.constraints import constraints_of, first_violated
+from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
+from orch_model.services.revisions import AnyRevision, belongs_to, is_waiting
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import RestartPolicy
+
+
+class Slots:
+    """The tasks of a service, grouped by slot."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        #: The stored service. That of `context` lacks its candidate while that waits.
+        self.service = context.service
+        if is_waiting(self.service):
+            context = replace(context, service=serving_service(self.service))
+        self.context = context
+        self.spec, self.version = context.service.spec, context.service.spec_version
+        #: The eligible nodes of a global service, or None for other modes.
+        self.nodes: dict[str, None] | None = None
+        self.desired_count = desired_replicas(context.service)
+        if is_global(context.service):
+            self.nodes = dict.fromkeys(eligible_nodes(context.service, context.nodes))
+            self.desired_count = len(self.nodes) + len(context.resting)
+        self.all: dict[Slot, list[Task]] = {}
+        self.live: dict[Slot, list[Task]] = {}
+        for task in context.tasks:
+            slot = slot_of(task)
+            self.all.setdefault(slot, []).append(task)
+            if task_states.should_run(task):
+                self.live.setdefault(slot, []).append(task)
+        #: The slots that run the new version while its update is held. None if all of them should.
+        self.updated: set[Slot] | None = None
+        if is_held(context.service):
+            usable = {*self.live, *range(1, self.desired_count + 1)} if self.nodes is None else self.nodes
+            tasks = {slot: self.all.get(slot, ()) for slot in filterfalse(context.resting.__contains__, usable)}
+            self.updated = candidate_slots(context.service, tasks, self.desired_count)
+
+    @cached_property
+    def _reach(self) -> Reach:
+        is_first = (
+            shares_slots(self.service)
+            and not self.context.resting_done
+            and not self.first_batch(self.context.tasks).has_passed(self.context.now_ms)
+        )
+        return Reach(self.all, self.updated, is_first)
+
+    def revision_for(self, slot: Slot) -> AnyRevision | None:
+        """Returns the revision of a slot's next task, or None if it gets none for now."""
+        revision = revision_for(slot, self.service, self._reach)
+        if revision is None or revision is self.service or is_waiting(self.service):
+            return revision
+        # A global service may have a node that only its candidate can use.
+        node = self.context.nodes.get(slot) if isinstance(slot, str) else None
+        return self.service if node and first_violated(constraints_of(revision.spec.task), node) else revision
+
+    def takeover_time_ms(self, task: Task) -> int:
+        """Returns when a running task displaces the outdated one of its slot."""
+        if not shares_slots(self.service) or not belongs_to(task, self.service) or task.id in self.deferred:
+            return 0
+        if self.updated is None:  # the rollout is under way, so one task that has passed speaks for all
+            return self._first_takeover_ms
+        return self.first_batch([task]).takeover_time_ms()
+
+    @cached_property
+    def _first_takeover_ms(self) -> int:
+        return 0 if self.context.resting_done else self.first_batch(self.context.tasks).takeover_time_ms()
+
+    def first_batch(self, tasks: Iterable[Task]) -> FirstBatch:
+        """Returns the candidate's serving replicas among some of the tasks."""
+        return FirstBatch(self.service, tasks, self.context.sharer_tasks)
+
+    def is_stable(self, slot: Slot) -> bool:
+        """Returns whether a held rollout leaves a slot to the stable revision."""
+        return self.updated is not None and self.revision_for(slot) is not self.service
+
+    def version_of(self, slot: Slot) -> int:
+        """Returns the `spec_version` of a slot's next task."""
+        return (self.revision_for(slot) or self.context.service).spec_version
+
+    def restart_policy(self, slot: Slot) -> RestartPolicy:
+        """Returns the policy that decides whether a slot gets a next task. A rollout may be meant to correct it."""
+        return (self.service.previous.spec if self.is_stable(slot) else self.spec).task.restart
+
+    def name(self, slot: Slot) -> str:
+        """Returns a display name, such as "slot 3" or "node worker-1"."""
+        if isinstance(slot, int):
+            return f"slot {slot}"
+        node = self.context.nodes.get(slot)
+        return f"node {(node.description.hostname if node else '') or slot}"
+
+    def is_outdated(self, task: Task) -> bool:
+        """Returns whether a task needs updating to the version of its slot."""
+        if self.updated is not None and self.is_stable(slot_of(task)):
+            return task.spec_version != self.context.service.previous.spec_version
+        if task.spec_version != self.version or task_states.limits_error(task):
+            return True
+        return task.id in self.misplaced
+
+    @cached_property
+    def misplaced(self) -> set[str]:
+        """IDs of the live tasks whose node no longer satisfies the placement or exceeds the per-node task limit."""
+        placement = self.spec.task.placement
+        live = [task for tasks in self.live.values() for task in tasks]
+        changed = [task for task in live if task.spec.placement != placement]
+        if not changed:
+            return set()
+        requirements = Requirements.from_task(Task(spec=self.spec.task))
+        remaining = Counter(task.node_id for task in live if task.spec.placement == placement)
+        moving = set()
+        for task in sorted(changed, key=lambda task: (task.spec_version != self.version, task.slot, task.id)):
+            node = self.context.nodes.get(task.node_id)
+            is_full = 0 < placement.max_replicas_per_node <= remaining[task.node_id]
+            if node is None or is_full or not meets_placement(requirements, node):
+                moving.add(task.id)
+            else:
+                remaining[task.node_id] += 1
+        return moving
+
+    @cached_property
+    def deferred(self) -> dict[str, int]:
+        """The tasks that must leave their node but keep serving for now: by ID, the time at which that ends."""
+        return handover.evictions_to_defer(self.context, self.all)
+
+    def is_replaceable(self, task: Task) -> bool:
+        """Returns whether a live task only holds its slot until a newer one takes over."""
+        return task.id in self.deferred or self.is_outdated(task)
+
+    def stopping(self, slot: Slot, shut_down: set[str]) -> list[Task]:
+        """Returns the slot's stopping tasks on reachable nodes, including those shut down in this round."""
+        return [
+            task
+            for task in self.all.get(slot, ())
+            if (not task_states.should_run(task) or task.id in shut_down)
+            and not task_states.is_stopped(task)
+            and task_states.node_is_up(self.context.nodes.get(task.node_id))
+        ]
+
+    def accepts_new_task(self, slot: Slot) -> bool:
+        """Returns whether a slot accepts a new task. A global slot on a paused node, for example, does not."""
+        return self.nodes is None or slot in self.nodes
+
+    def is_exhausted(self, slot: Slot) -> bool:
+        """Returns whether the slot's last task has exited and the restart policy allows no replacement."""
+        last = task_states.newest(self.all.get(slot, ()))
+        if (
+            last is None
+            or slot in self.live
+            or last.desired_state != task_states.SHUTDOWN
+            or last.spec_version != self.version_of(slot)
+            or last.status.state not in (task_states.COMPLETE, task_states.FAILED, task_states.REJECTED)
+        ):
+            return False
+        if self.nodes is None:
+            return True
+        # The task may have exited while its node was unreachable, before the policy was consulted.
+        policy = self.restart_policy(slot)
+        return not restart.decide_restart(last, self.all[slot], policy, last.status.timestamp_unix_ms).restart
+
+
+def desired_replicas(service: Service) -> int:
+    """Returns the desired task count of a replicated service."""
+    if service.pending_delete or service.idle_since_unix_ms:
+        return 0
+    return concurrent_tasks(service.spec)
+
+
+def eligible_nodes(service: Service, nodes: Mapping[str, Node]) -> list[str]:
+    """Returns the IDs of the nodes that accept tasks and satisfy a global service's constraints."""
+    return [] if service.pending_delete else sorted(node.id for node in nodes.values() if is_eligible(service, node))
+
+
+def is_eligible(service: Service, node: Node) -> bool:
+    """Returns whether a node accepts tasks and satisfies a service's constraints."""
+    constraints = constraints_of(service.spec.task)
+    return not task_states.unschedulable_reason(node) and not first_violated(constraints, node)

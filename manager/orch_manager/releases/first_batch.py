@@ -1,0 +1,58 @@
+"""The first batch of a rollout, which lasts until one replica of the candidate has passed.
+
+A replica passes when its health check does. Without one, it must stay up for the monitor period. In a pod, each member
+must pass. Until then no further batch begins, and the stable revision keeps its slots, so an early crash does no harm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from orch_manager.state.task_states import is_serving
+from orch_model.services.canary import written_sources
+from orch_model.services.modes import Slot, monitor_ms, slot_of
+from orch_model.services.releases import effective_config
+from orch_model.services.revisions import belongs_to
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
+
+
+class FirstBatch:
+    """The serving replicas of a service's latest revision.
+
+    Args:
+        service: The service that is being rolled out.
+        tasks: The tasks to choose from.
+        sharer_tasks: The tasks of the other members of its pod.
+    """
+
+    def __init__(self, service: Service, tasks: Iterable[Task], sharer_tasks: Mapping[Slot, Sequence[Task]]) -> None:
+        self._service = service
+        new = (task for task in tasks if is_serving(task) and belongs_to(task, service))
+        self._pods = [[task, *sharer_tasks.get(slot_of(task), ())] for task in new]
+
+    def has_passed(self, now_ms: int) -> bool:
+        """Returns whether a replica has passed."""
+        return bool(self._pods) and self.end_ms() <= now_ms
+
+    def end_ms(self) -> int:
+        """Returns when the first replica will have passed, or 0 if none serves."""
+        return min(map(self._passed_at_ms, self._pods), default=0)
+
+    def takeover_time_ms(self) -> int:
+        """Returns when the replicas displace the old tasks of a start-first rollout. 0 means at once."""
+        if any(written_sources(ServiceSpec(task=task.spec)) for pod in self._pods for task in pod):
+            return 0  # two writers must overlap as briefly as possible
+        return self.end_ms()
+
+    def _passed_at_ms(self, pod: Sequence[Task]) -> int:
+        return max(monitored_until_ms(task, self._service) for task in pod if is_serving(task))
+
+
+def monitored_until_ms(task: Task, service: Service) -> int:
+    """Returns when a running task has shown that its revision does not crash early, or 0 if that is known already."""
+    is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
+    if is_rollback or task.status.health.state == HEALTH_STATE_HEALTHY:
+        return 0
+    return task.running_since_unix_ms + monitor_ms(effective_config(service))
