@@ -57,6 +57,7 @@ validation:
 nav:
   - Home: [README.md, Quick start: repository/README.md]
   - Guides: [guides/first-stack.md, guides/playground.md, guides/install.md, guides/etcd.md, guides/etcd-operations.md, guides/*.md]
-  - Reference: [cli.md, compose.md, python-reference.md, "*.md"]
+  - Reference: [reference/cli.md, reference/compose.md, reference/python-reference.md, reference/*.md]
+  - Internals: [internals/*.md]
   - Decisions: [decisions/README.md, decisions/*.md]
-  - Project: [repository/*.md, development.md, dependencies.md]
+  - Project: [repository/*.md]

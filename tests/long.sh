@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what is missing, and runs the tests that .ci/run does not. Needs root. docs/development.md describes the parts.
+# Installs what is missing, and runs the tests that .ci/run does not. Needs root. docs/internals/development.md describes the parts.
 #
 #   tests/long.sh                  every part except soak and guest, which take hours each
 #   tests/long.sh gateway soak     these parts

@@ -1,4 +1,6 @@
-"""A pytest plugin that puts each test in one tier, and selects a tier with ``--tier``. See docs/development.md.
+"""A pytest plugin that puts each test in one tier, and selects a tier with ``--tier``.
+
+See docs/internals/development.md.
 
 PYTEST_DONT_REWRITE, because check_collected.py imports it before pytest starts.
 """
@@ -11,7 +13,7 @@ from enum import StrEnum
 
 import pytest
 
-PROMISES = "docs/promises.md"
+PROMISES = "docs/internals/promises.md"
 
 
 class Tier(StrEnum):

@@ -1,4 +1,4 @@
-"""Generates docs/access.md from the access table.
+"""Generates docs/reference/access.md from the access table.
 
 Usage: ``python tools/access_page.py [--check]``. With ``--check``, nothing is written, and the exit status is
 1 if the page is out of date.
@@ -13,7 +13,7 @@ from typing import Final
 
 from orch_rpc.access import RULES, AccessRule, Callers
 
-PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "access.md"
+PAGE: Final = Path(__file__).resolve().parents[1] / "docs/reference/access.md"
 HEAD: Final = """\
 # API access
 
@@ -22,7 +22,7 @@ Generated from `common/orch_rpc/access.py` by `python tools/access_page.py`; do 
 certificates. *anonymous* is a client without a certificate on the join port. Methods that are not listed are denied.
 Every write and every denial is audited.
 
-The requests of *deploy* must also stay within its [team](guides/teams.md), and it reads only that team's objects.
+The requests of *deploy* must also stay within its [team](../guides/teams.md), and it reads only that team's objects.
 A method marked "by content" has one row for each kind of request, and other kinds are denied. Every message of such a
 stream is checked; *input* is the data that follows the first message.
 """
@@ -68,7 +68,7 @@ def main() -> None:
     generated = page()
     if sys.argv[1:] == ["--check"]:
         if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != generated:
-            sys.exit("access_page: docs/access.md is out of date; run python tools/access_page.py")
+            sys.exit("access_page: docs/reference/access.md is out of date; run python tools/access_page.py")
         return
     PAGE.write_text(generated, encoding="utf-8")
 

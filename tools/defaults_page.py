@@ -1,4 +1,4 @@
-"""Generates docs/defaults.md from the table of defaults and limits.
+"""Generates docs/reference/defaults.md from the table of defaults and limits.
 
 Usage: ``python tools/defaults_page.py [--check]``. With ``--check``, nothing is written, and the exit status
 is 1 if the page is out of date.
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from orch_proto.defaults import KIB, MIB, TABLE, Setting
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "defaults.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs/reference/defaults.md"
 
 _DAY_MS = 86_400_000
 HEAD = """\
@@ -74,7 +74,7 @@ def main() -> None:
     generated = page()
     if sys.argv[1:] == ["--check"]:
         if not PAGE.exists() or PAGE.read_text(encoding="utf-8") != generated:
-            sys.exit("defaults_page: docs/defaults.md is out of date; run python tools/defaults_page.py")
+            sys.exit("defaults_page: docs/reference/defaults.md is out of date; run python tools/defaults_page.py")
         return
     PAGE.write_text(generated, encoding="utf-8")
 

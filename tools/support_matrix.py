@@ -1,6 +1,6 @@
-"""Generates the support matrix in ``docs/compose.md`` from the table in ``attributes``.
+"""Generates the support matrix in ``docs/reference/compose.md`` from the table in ``attributes``.
 
-``python tools/support_matrix.py docs/compose.md`` replaces the text between the two marker lines.
+``python tools/support_matrix.py docs/reference/compose.md`` replaces the text between the two marker lines.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from typing import Any, Final
 import yaml
 
 from orch_compose.service.resources import BY_DEVICE
-from orch_model.bounds.keys import INTERNAL_FIELDS, with_key
 from orch_model.enums import enum_word
+from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services.pods import SERVICE_PREFIX, partner_of
 from orch_proto import types_pb2 as types

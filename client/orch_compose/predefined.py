@@ -1,4 +1,4 @@
-"""Docker Compose's predefined variables, such as ``COMPOSE_PROFILES``. `docs/compose.md` lists them all."""
+"""Docker Compose's predefined variables, such as ``COMPOSE_PROFILES``. `docs/reference/compose.md` lists them all."""
 
 from __future__ import annotations
 

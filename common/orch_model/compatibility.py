@@ -1,4 +1,4 @@
-"""Rules for clusters whose nodes run different versions. `docs/compatibility.md` has the promises."""
+"""Rules for clusters whose nodes run different versions. `docs/reference/compatibility.md` has the promises."""
 
 from __future__ import annotations
 

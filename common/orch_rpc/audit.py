@@ -1,4 +1,4 @@
-"""Audit entries and where a process sends them. See docs/audit.md."""
+"""Audit entries and where a process sends them. See docs/reference/audit.md."""
 
 from __future__ import annotations
 

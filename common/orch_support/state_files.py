@@ -1,4 +1,4 @@
-"""Durable writes: sync the file, rename it, sync its directory. docs/state-files.md lists the files."""
+"""Durable writes: sync the file, rename it, sync its directory. docs/reference/state-files.md lists the files."""
 
 import contextlib
 import os

@@ -15,7 +15,7 @@ from pathlib import Path
 from orch_consensus.engine import Member
 from orch_consensus.errors import ConsensusError, DatastoreError
 from orch_manager import engines
-from orch_manager.control.autolock import current_key, format_key
+from orch_manager.api.autolock import current_key, format_key
 from orch_manager.restore import restore, write
 from orch_model.datastore import InvalidDatastore
 from orch_proto.datastore_pb2 import DatastoreSpec

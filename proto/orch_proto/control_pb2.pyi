@@ -2006,7 +2006,7 @@ class ReportRefusalRequest(_message.Message):
     object: _builtins.str
     """What the client requested, such as "copy from web.1:/etc"."""
     reason: _builtins.str
-    """One of the reasons in docs/audit.md. Other text is not recorded."""
+    """One of the reasons in docs/reference/audit.md. Other text is not recorded."""
     action: _builtins.str
     """What was tried, such as "remove node node-2"."""
     def __init__(
@@ -2140,7 +2140,7 @@ Global___AuditLogResponse: _TypeAlias = AuditLogResponse  # noqa: Y015
 
 @_typing.final
 class AuditRecord(_message.Message):
-    """docs/audit.md describes the fields."""
+    """docs/reference/audit.md describes the fields."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -608,7 +608,7 @@ class Cluster(_message.Message):
     acme_thumbprint: _builtins.str
     """The thumbprint of the ACME account's key (RFC 7638), with which nodes answer HTTP-01 challenges."""
     fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1088,7 +1088,7 @@ class Node(_message.Message):
     awaits_rejoin: _builtins.bool
     """Its certificate is revoked. The next host that joins under its name replaces it, with its spec and its volumes."""
     fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1319,7 +1319,7 @@ class Service(_message.Message):
     has_run: _builtins.bool
     previous_never_ran: _builtins.bool
     fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     has_completed: _builtins.bool
@@ -2155,7 +2155,7 @@ class Stack(_message.Message):
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
     fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     @_builtins.property
@@ -2214,7 +2214,7 @@ class Network(_message.Message):
     data_path_port: _builtins.int
     """The cluster's VXLAN port, or 0 for the default."""
     fault: _builtins.str
-    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     @_builtins.property

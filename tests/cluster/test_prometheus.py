@@ -182,8 +182,8 @@ def test_metrics_pass_prometheus_own_linter(clean: Playground) -> None:
 
 
 def test_all_metrics_are_documented(clean: Playground) -> None:
-    """docs/metrics.md names every series that a node and a manager export, and none that they do not."""
-    page = (DEPLOY.parent / "docs" / "metrics.md").read_text()
+    """docs/reference/metrics.md names every series that a node and a manager export, and none that they do not."""
+    page = (DEPLOY.parent / "docs/reference/metrics.md").read_text()
     documented = set(re.findall(r"`((?:orch|container|machine)_[a-z_]+)`", page))
     documented -= {name for name in documented if name.startswith("container_label_")}
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))

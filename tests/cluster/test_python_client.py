@@ -1,4 +1,4 @@
-"""The examples in docs/python-client.md work as written."""
+"""The examples in docs/reference/python-client.md work as written."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cluster.playground_driver import Playground
 
 pytestmark = pytest.mark.promise
 
-PAGE = Path(__file__).parents[2] / "docs" / "python-client.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/python-client.md"
 
 
 def blocks(language: str) -> list[str]:

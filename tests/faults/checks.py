@@ -135,7 +135,8 @@ def _mounts(driver: Driver) -> list[str]:
 def resources(driver: Driver) -> set[str]:
     """Returns everything that a stack can occupy, for comparison with the empty cluster."""
     found: list[object] = [*programs(driver), *_mounts(driver)]
-    # The runtime keeps a pool of idle processes, each in a cgroup (docs/runtime.md). Only empty cgroups are leaks.
+    # The runtime keeps a pool of idle processes, each in a cgroup (docs/internals/runtime.md). Only empty cgroups are
+    # leaks.
     in_use = "".join(_processes("cgroup", driver.name).values())
     found += [path for path in _cgroups(f"orch-{driver.name}/*/*") if f"/{path.name}" not in in_use]
     for pattern in ("tasks", "mounts", "runtime/containers", "network/netns"):

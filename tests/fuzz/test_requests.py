@@ -36,5 +36,8 @@ def test_all_extreme_requests(part: int) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_the_largest_requests() -> None:
-    """They miss the limit of 100 ms (docs/known-limitations.md), but stay below Raft's election timeout of 800 ms."""
+    """They miss the limit of 100 ms, but stay below Raft's election timeout of 800 ms.
+
+    See docs/reference/known-limitations.md.
+    """
     fuzz("--only", _LARGEST, "--stall-ms", "700")

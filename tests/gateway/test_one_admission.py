@@ -16,7 +16,7 @@ import orch
 from cluster.playground_driver import Playground, Result, wait_for
 from gateway.clients import ApiClient, DockerCli
 from orch_manager.admission.equivalence import with_current_spelling
-from orch_manager.control.stacks.changes import field_changes
+from orch_manager.api.stacks.changes import field_changes
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec

@@ -1,4 +1,7 @@
-"""A rolling reboot of three managers under load. Run it with ``-s`` to see the figures for docs/performance.md."""
+"""A rolling reboot of three managers under load.
+
+Run it with ``-s`` to see the figures for docs/reference/performance.md.
+"""
 
 from __future__ import annotations
 

@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from orch_consensus.engine import StateMachine
+from orch_manager.api.stacks.deploy import DeploymentPlanner
+from orch_manager.api.stacks.parts import Deployment
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import IdSource
-from orch_manager.control.stacks.deploy import DeploymentPlanner
-from orch_manager.control.stacks.parts import Deployment
 from orch_manager.control_loops.allocator.loop import Allocator
 from orch_manager.control_loops.cleanup.orphans import OrphanMarker
 from orch_manager.control_loops.cleanup.reaper import TaskReaper

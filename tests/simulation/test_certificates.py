@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from orch_consensus.errors import DatastoreFull
-from orch_manager.certificates.orders import Order, Outcome, thumbprint_of
 from orch_manager.clock import SystemClock
 from orch_manager.observability.metrics import ObjectCollector
+from orch_manager.route_certificates.orders import Order, Outcome, thumbprint_of
 from orch_manager.state.census import Census
 from orch_manager.store.schema import copy_of
 from orch_proto import control_pb2 as control

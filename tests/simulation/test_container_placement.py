@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from orch_manager.control.volume_transfers.planning import Plan, check_target
+from orch_manager.api.volume_transfers.planning import Plan, check_target
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.errors import FailedPrecondition

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from orch_manager.control.volume_transfers import planning
-from orch_manager.control.volume_transfers.service import _Transfer
-from orch_manager.control.volume_transfers.streams import TransferStreams
+from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.service import _Transfer
+from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, SUPERSEDED, copies_of, forget, record_found
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.conversions import convert

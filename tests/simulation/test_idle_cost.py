@@ -13,7 +13,7 @@ import pytest
 
 from orch_agent.host.health import NodeHealth
 from orch_agent.worker.disk_limits import enforce_disk_limits
-from orch_manager.control.streams import StreamApi
+from orch_manager.api.streams import StreamApi
 from orch_proto import defaults
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogsOptions, RelayCall, RelayOutput

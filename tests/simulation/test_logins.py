@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from orch_manager.api.logins import list_logins, remove_login, set_login
 from orch_manager.authorization.scope import TeamScope
-from orch_manager.control.logins import list_logins, remove_login, set_login
 from orch_manager.store.schema import API_KINDS, KINDS, SCHEMA
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control

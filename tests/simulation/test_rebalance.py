@@ -13,7 +13,7 @@ import pytest
 from google.protobuf import text_format
 
 from orch_consensus.errors import ProposalError
-from orch_manager.control.rebalance import rebalance, service_obstacle
+from orch_manager.api.rebalance import rebalance, service_obstacle
 from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from orch_manager.control.stacks.rollback import diff
+from orch_manager.api.stacks.rollback import diff
 from orch_manager.relay.images_in_use import images_in_use
 from orch_model.enums import enum_word
 from orch_model.labels import is_listed

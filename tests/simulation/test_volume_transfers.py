@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from orch_manager.control.volume_transfers import planning
-from orch_manager.control.volume_transfers.holds import Holds
-from orch_manager.control.volume_transfers.planning import Plan
-from orch_manager.control.volume_transfers.service import _Transfer
-from orch_manager.control.volume_transfers.streams import TransferStreams
+from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.holds import Holds
+from orch_manager.api.volume_transfers.planning import Plan
+from orch_manager.api.volume_transfers.service import _Transfer
+from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, forget, record_created, record_found
 from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer

@@ -91,12 +91,12 @@ def test_nothing_installs_orch_from_an_index() -> None:
 
 def test_every_test_directory_is_documented() -> None:
     """The development page mentions every directory of tests."""
-    page = (ROOT / "docs" / "development.md").read_text("utf-8")
+    page = (ROOT / "docs/internals/development.md").read_text("utf-8")
     directories = {f"tests/{path.parent.name}/" for path in ROOT.glob("tests/*/*.py")}
     assert {directory for directory in directories if directory not in page} == set()
 
 
 def test_the_client_reference_lists_every_public_name() -> None:
     """The reference of the Python client has one entry for each name in ``orch.__all__``."""
-    page = (ROOT / "docs" / "python-reference.md").read_text()
+    page = (ROOT / "docs/reference/python-reference.md").read_text()
     assert sorted(re.findall(r"^::: orch\.(\w+)$", page, re.MULTILINE)) == sorted(orch.__all__)

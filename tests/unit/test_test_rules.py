@@ -1,4 +1,4 @@
-"""The tests themselves follow the rules for busy machines in docs/development.md."""
+"""The tests themselves follow the rules for busy machines in docs/internals/development.md."""
 
 import ast
 import re

@@ -1,6 +1,7 @@
 """Unpacks a tar stream into a directory, without letting any entry escape it.
 
-The rules are containerd's; docs/images.md lists them. Symbolic links and `..` are resolved as if the directory were the
+The rules are containerd's; docs/reference/images.md lists them. Symbolic links and `..` are resolved as if the
+directory were the
 root. Confinement does not depend on that resolution: the resolved path is opened component by component without
 following links (`SafeRoot`), and files are created exclusively.
 

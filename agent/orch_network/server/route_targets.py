@@ -1,4 +1,7 @@
-"""Maps ports of the routers to the tasks that HAProxy uses. See "From the proxy to a task" in docs/routes.md."""
+"""Maps ports of the routers to the tasks that HAProxy uses.
+
+See "From the proxy to a task" in docs/reference/routes.md.
+"""
 
 from __future__ import annotations
 

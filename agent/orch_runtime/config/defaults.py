@@ -8,7 +8,8 @@ from typing import Any
 from orch_kernel.user_namespace import highest_group
 from orch_runtime.names import DEFAULT_PIDS_LIMIT
 
-# Docker's default set. MKNOD is mitigated by device rules, and NET_RAW by each network's router (docs/runtime.md).
+# Docker's default set. MKNOD is mitigated by device rules, and NET_RAW by each network's router
+# (docs/internals/runtime.md).
 DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",

@@ -45,7 +45,7 @@ RESERVATIONS: Final[Table] = {
         "nodes offer them with `orchd --generic-resource`",
         {"discrete_resource_spec": supported(Shape.TABLE, children={"kind": supported(), "value": supported()})},
     ),
-    "devices": supported(Shape.ENTRIES, "[GPUs and other devices](guides/gpus.md), one task each", DEVICE_REQUEST),
+    "devices": supported(Shape.ENTRIES, "[GPUs and other devices](../guides/gpus.md), one task each", DEVICE_REQUEST),
 }
 
 DEPLOY: Final[Table] = {

@@ -255,7 +255,7 @@ SERVICE: Final[Table] = {
         note=(
             "bridge and default select the stack's default network; host needs the privilege `host-network`; "
             "none is loopback only; a network defined in the file is joined; service:NAME makes a "
-            "[pod](guides/pods.md); container:NAME is refused; other names are ignored with a warning"
+            "[pod](../guides/pods.md); container:NAME is refused; other names are ignored with a warning"
         )
     ),
     "networks": supported(Shape.LIST | Shape.NAMED, children=SERVICE_NETWORK),
@@ -302,7 +302,7 @@ SERVICE: Final[Table] = {
     "stop_grace_period": supported(note="default 10s"),
     "stop_signal": supported(),
     "storage_opt": supported(
-        Shape.PAIRS, "`size` [limits the writable layer](runtime.md#disk-limits); others: a warning"
+        Shape.PAIRS, "`size` [limits the writable layer](../internals/runtime.md#disk-limits); others: a warning"
     ),
     "sysctls": supported(LABELS, "namespaced sysctls only: net.*, kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.*"),
     "tmpfs": supported(STRING_OR_LIST, "with size, mode, uid, gid, noexec, …"),

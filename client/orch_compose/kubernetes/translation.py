@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from orch_model.bounds.keys import with_key
+from orch_model.field_keys import with_key
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_proto.specs_pb2 import StackSpec
 

@@ -29,7 +29,7 @@ def keep_refusal(volume: str, node: str, state: VolumeCopyState.ValueType) -> tu
 
 
 def copy_state(volume: LocalVolume) -> str:
-    """Returns the state of a copy as in docs/volumes.md, or "-" for a volume that ties no task to its node."""
+    """Returns the state of a copy (docs/reference/volumes.md), or "-" if the volume ties no task to its node."""
     if volume.is_missing:
         return "missing"
     if volume.is_held:

@@ -1,6 +1,6 @@
 """Admits services. Every write of a service comes here: from a stack, a create, an update, a scale or a rollback.
 
-A request passes these steps in order (docs/manager.md):
+A request passes these steps in order (docs/internals/manager.md):
 
 1. The interceptor checks its bounds and authorises the caller.
 2. `validation` checks each spec on its own.

@@ -1,4 +1,4 @@
-"""The manager's Prometheus metrics, which docs/metrics.md lists.
+"""The manager's Prometheus metrics, which docs/reference/metrics.md lists.
 
 Histograms and counters are updated as events occur. Gauges are read from the store on each scrape.
 """

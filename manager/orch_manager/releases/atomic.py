@@ -1,4 +1,4 @@
-"""Decides when an atomic release is given up. `control.stacks.atomic` then rolls it back."""
+"""Decides when an atomic release is given up. `api.stacks.atomic` then rolls it back."""
 
 from __future__ import annotations
 

@@ -16,6 +16,21 @@ from orch_consensus.engine import ConsensusEngine
 from orch_consensus.errors import ConsensusError
 from orch_consensus.replaceable import ReplaceableEngine
 from orch_manager import engines
+from orch_manager.api.autolock import current_key
+from orch_manager.api.cluster import ClusterApi
+from orch_manager.api.destinations import DestinationApi
+from orch_manager.api.listing import Lister
+from orch_manager.api.nodes import NodeRules
+from orch_manager.api.objects import ObjectApi
+from orch_manager.api.service import ControlService
+from orch_manager.api.stacks.atomic import AtomicRollbacks
+from orch_manager.api.stacks.membership import requesting_user
+from orch_manager.api.stacks.service import StackApi
+from orch_manager.api.streams import StreamApi
+from orch_manager.api.threads import in_thread
+from orch_manager.api.volume_calls import VolumeCalls
+from orch_manager.api.volume_inventory import VolumeInventory
+from orch_manager.api.volume_transfers.service import VolumeTransferApi
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
@@ -24,23 +39,7 @@ from orch_manager.authorization.ownership import resolve_team
 from orch_manager.authorization.scope import TeamScope
 from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
-from orch_manager.certificates.issuer import Issuer
 from orch_manager.clock import Clock, IdSource, SystemClock
-from orch_manager.control.autolock import current_key
-from orch_manager.control.cluster import ClusterApi
-from orch_manager.control.destinations import DestinationApi
-from orch_manager.control.listing import Lister
-from orch_manager.control.nodes import NodeRules
-from orch_manager.control.objects import ObjectApi
-from orch_manager.control.service import ControlService
-from orch_manager.control.stacks.atomic import AtomicRollbacks
-from orch_manager.control.stacks.membership import requesting_user
-from orch_manager.control.stacks.service import StackApi
-from orch_manager.control.streams import StreamApi
-from orch_manager.control.threads import in_thread
-from orch_manager.control.volume_calls import VolumeCalls
-from orch_manager.control.volume_inventory import VolumeInventory
-from orch_manager.control.volume_transfers.service import VolumeTransferApi
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.service import DispatcherService
@@ -67,6 +66,7 @@ from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
 from orch_manager.relay.permits import NodePermits
 from orch_manager.relay.service import RelayService
+from orch_manager.route_certificates.issuer import Issuer
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions

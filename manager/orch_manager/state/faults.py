@@ -1,4 +1,6 @@
-"""Confines an unexpected exception on the leader to the object that caused it. See "Faults" in docs/manager.md.
+"""Confines an unexpected exception on the leader to the object that caused it.
+
+See "Faults" in docs/internals/manager.md.
 
 Code that works through many objects wraps the work on each one in `attempt` if it writes, or else in `tolerate`. A
 failure marks the object, or a task's service. After a failed `attempt`, the runner discards the whole step and repeats

@@ -1,4 +1,4 @@
-"""How usage is measured against a team's quota. See docs/quotas.md."""
+"""How usage is measured against a team's quota. See docs/reference/quotas.md."""
 
 from __future__ import annotations
 

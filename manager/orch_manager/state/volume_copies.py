@@ -1,7 +1,7 @@
 """The record of which nodes hold a copy of each named local volume, and of the replicas that each copy belongs to.
 
 Every change is a function of a transaction, so a copy changes in the same write as the event that causes it.
-docs/volumes.md has the rules.
+docs/reference/volumes.md has the rules.
 """
 
 from __future__ import annotations

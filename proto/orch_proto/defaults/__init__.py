@@ -1,7 +1,7 @@
 """All of orch's defaults and limits, each with its value, unit and rationale.
 
 Code uses these constants instead of literals. ``python tools/defaults_page.py`` generates
-``docs/defaults.md`` from the table. Defaults match Swarm's unless the rationale says otherwise.
+``docs/reference/defaults.md`` from the table. Defaults match Swarm's unless the rationale says otherwise.
 """
 
 # ruff: noqa: F403 -- all settings share one namespace

@@ -1,4 +1,7 @@
-"""The version that serves keeps serving, and a rollback always works. See "Releases" in docs/development.md."""
+"""The version that serves keeps serving, and a rollback always works.
+
+See "Releases" in docs/internals/development.md.
+"""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from orch_cli.output.releases import history_rows
-from orch_manager.control.volume_transfers.service import _Transfer
+from orch_manager.api.volume_transfers.service import _Transfer
 from orch_model.status.problem import ClusterProblem
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.dispatcher_pb2 import TrafficReport

@@ -11,7 +11,7 @@ from tools.support_matrix import replace
 from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Shape, Support, Table
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "compose.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/compose.md"
 
 
 def rows(table: Table, prefix: str = "") -> Iterator[tuple[str, Attribute]]:
@@ -22,7 +22,7 @@ def rows(table: Table, prefix: str = "") -> Iterator[tuple[str, Attribute]]:
 
 
 def test_page_is_up_to_date() -> None:
-    """The page matches the table. Update it with: python tools/support_matrix.py docs/compose.md."""
+    """The page matches the table. Update it with: python tools/support_matrix.py docs/reference/compose.md."""
     page = PAGE.read_text()
     assert replace(page) == page
 

@@ -16,7 +16,7 @@ def test_files_that_pytest_misses_are_reported(tmp_path: Path) -> None:
         "unit/test_found.py": test,
         "unit/test_skipped.py": "import pytest; pytest.skip('not here', allow_module_level=True)",
         "README.md": "",
-        "docs/promises.md": "",
+        "docs/internals/promises.md": "",
         "env/pyvenv.cfg": "",
         "env/lib/test_dependency.py": test,
     }

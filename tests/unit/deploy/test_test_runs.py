@@ -72,8 +72,8 @@ def test_a_hang_that_survives_its_interruption_ends_too(tmp_path: Path) -> None:
 
 def test_the_last_line_counts_every_group(tmp_path: Path) -> None:
     """That includes a command without tests, a group in the background, and a promise that was skipped."""
-    (tmp_path / "docs").mkdir()
-    (tmp_path / "docs/promises.md").write_text("| Kept. | `test_it.py::test_skipped` |")
+    (tmp_path / "docs/internals").mkdir(parents=True)
+    (tmp_path / "docs/internals/promises.md").write_text("| Kept. | `test_it.py::test_skipped` |")
     tests = "import pytest\ndef test_good(): pass\ndef test_skipped(): pytest.skip('no browser')\n"
     script = """
         group lint false

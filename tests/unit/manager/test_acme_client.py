@@ -27,8 +27,8 @@ from josepy.jwk import JWK
 from cluster.pebble import self_signed
 from cluster.playground_driver import wait_for
 from free_ports import free_ports
-from orch_manager.certificates.acme_client import _Network, _reason
-from orch_manager.certificates.orders import Order, Outcome, run_order, thumbprint_of
+from orch_manager.route_certificates.acme_client import _Network, _reason
+from orch_manager.route_certificates.orders import Order, Outcome, run_order, thumbprint_of
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_rpc.certificates import new_authority, new_key, new_request
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from orch_manager.certificates import decisions
-from orch_manager.certificates.decisions import HOUR_MS, Wanted
-from orch_manager.certificates.orders import Outcome
+from orch_manager.route_certificates import decisions
+from orch_manager.route_certificates.decisions import HOUR_MS, Wanted
+from orch_manager.route_certificates.orders import Outcome
 from orch_model.cluster_settings import cluster_problems
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME, CERTIFICATE_SOURCE_LOCAL, HostCertificate, Secret
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig

@@ -12,7 +12,7 @@ from prometheus_client import generate_latest
 
 from orch_consensus.engine import DatastoreStatus, EndpointStatus
 from orch_consensus.errors import DatastoreError, DatastoreFull
-from orch_manager.control.datastore_health import describe
+from orch_manager.api.datastore_health import describe
 from orch_manager.observability.metrics import ObjectCollector, StateCollector
 from orch_manager.state.census import Census
 from orch_rpc.authorization import calling_as
@@ -130,7 +130,7 @@ def test_metrics_leave_out_what_is_unknown() -> None:
         return generate_latest(metrics.registry).decode() + " ".join(each.name for each in await objects.in_thread())
 
     async def scenario() -> None:
-        text, page = await scrape(), (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
+        text, page = await scrape(), (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
         assert set(re.findall(r"orch_datastore_\w+", text)) == set(re.findall(r"orch_datastore_\w+", page))
         assert not [name for name in re.findall(r"`(\w+)`", page.partition("are not exported")[2]) if name in text]
         assert re.findall(r".*etcd-3.*", text) == ['orch_datastore_endpoint_up{endpoint="https://etcd-3:2379"} 0.0']

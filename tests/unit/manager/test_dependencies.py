@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager.control.stacks.specs import in_dependency_order
+from orch_manager.api.stacks.specs import in_dependency_order
 from orch_manager.control_loops.orchestrator import rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext
 from orch_manager.releases.changes import with_new_spec

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from orch_manager.control.stacks.images import Pin, ResolvedImages, resolve_images
+from orch_manager.api.stacks.images import Pin, ResolvedImages, resolve_images
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.image_sources import mark_unconfirmed
 from orch_proto.control_pb2 import NodeResponse

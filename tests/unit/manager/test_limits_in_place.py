@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.control.stacks.changes import field_changes
+from orch_manager.api.stacks.changes import field_changes
 from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Action, Create, ServiceContext, SetDesired, SetLimits
 from orch_manager.releases.changes import with_new_spec

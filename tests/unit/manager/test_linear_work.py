@@ -10,7 +10,7 @@ import pytest
 
 from orch_manager.admission import validation
 from orch_manager.admission.ports import PortCheck, ports_to_try
-from orch_manager.control.stacks.dry_run import DryRun
+from orch_manager.api.stacks.dry_run import DryRun
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place

@@ -8,7 +8,7 @@ from followers import Follower
 from orch_agent.assignments import Assignments
 from orch_agent.image_jobs.registry_logins import find_login
 from orch_agent.task.dependencies import TaskDependencies, from_bytes, select_dependencies, to_bytes
-from orch_manager.control.logins import list_logins
+from orch_manager.api.logins import list_logins
 from orch_manager.state import task_states
 from orch_manager.state.logins import credentials_for
 from orch_manager.store.tables import State

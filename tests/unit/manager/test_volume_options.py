@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_manager.admission import validation
-from orch_manager.control.stacks.changes import field_changes
+from orch_manager.api.stacks.changes import field_changes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.state.queries import redacted

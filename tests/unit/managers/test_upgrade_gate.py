@@ -15,7 +15,7 @@ import pytest
 
 import orch
 from orch_agent.daemon import certificate_renewal
-from orch_manager.control.service import ControlService
+from orch_manager.api.service import ControlService
 from orch_manager.forwarding.methods import METHODS, ServedBy
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.server.startup import StartupOptions, prepare_state

@@ -9,7 +9,7 @@ from orch_proto.defaults import TABLE, Setting, Unit
 
 
 def test_the_page_is_up_to_date() -> None:
-    """docs/defaults.md is what the table generates."""
+    """docs/reference/defaults.md is what the table generates."""
     assert PAGE.read_text(encoding="utf-8") == page()
 
 

@@ -84,6 +84,6 @@ def test_docker_requests_are_described_in_words() -> None:
 
 
 def test_the_reasons_are_documented() -> None:
-    """docs/audit.md lists every reason."""
-    page = (Path(__file__).parents[3] / "docs/audit.md").read_text()
+    """docs/reference/audit.md lists every reason."""
+    page = (Path(__file__).parents[3] / "docs/reference/audit.md").read_text()
     assert [denial for denial in Denial if f"`{denial}`" not in page] == []

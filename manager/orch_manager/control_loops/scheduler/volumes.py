@@ -1,4 +1,4 @@
-"""The scheduler's view of where the data of named local volumes is. See docs/volumes.md for the rules."""
+"""The scheduler's view of where the data of named local volumes is. See docs/reference/volumes.md for the rules."""
 
 from __future__ import annotations
 

@@ -1,0 +1,295 @@
+"""Cluster-level requests: status and backup."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import io
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from orch_consensus.engine import Suffrage
+from orch_consensus.errors import DatastoreFull
+from orch_manager.api import datastore_health
+from orch_manager.api.threads import in_thread
+from orch_manager.authorization.ownership import is_name_visible, is_visible
+from orch_manager.clock import Clock
+from orch_manager.errors import explain, sees_datastore
+from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.members.peers import Peers
+from orch_manager.members.view import MemberView, members_of
+from orch_manager.state import queries
+from orch_manager.state.census import Census
+from orch_manager.state.faults import faulted_objects
+from orch_manager.state.queries import label_of, name_of, redacted
+from orch_manager.state.volume_copies import has_usable_copy, known_state
+from orch_manager.store.store import Store
+from orch_manager.upgrade.findings import upgrade_findings
+from orch_model.compatibility import is_converted
+from orch_model.nodes import node_problems, node_status
+from orch_model.volumes.copies import must_keep
+from orch_model.volumes.drivers import ORPHAN_PREFIX
+from orch_proto import control_pb2 as control
+from orch_proto.objects_pb2 import Cluster, Network, Node, Stack, Volume, VolumeCopy
+from orch_rpc import backups
+from orch_rpc.access import is_admin
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import OrchError, Unavailable
+from orch_support import loggers
+
+_log = loggers.get("control")
+_PART_BYTES: Final = 1024 * 1024
+#: How many faulted objects the cluster's status names.
+_FAULT_WARNINGS: Final = 10
+_LEFT_BEHIND_VOLUMES: Final = 100
+_UPGRADE_FINDINGS: Final = 50
+
+
+class ClusterApi:
+    """The handler for requests about the cluster as a whole.
+
+    Args:
+        store: the cluster state.
+        leader: tracks the current leader.
+        census: counts the tasks.
+        clock: the time source.
+        node_id: this manager's node.
+        version: the orch version.
+        peers: a client for the other managers, or None for a standalone manager.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        leader: LeaderTracker,
+        census: Census,
+        *,
+        clock: Clock,
+        node_id: str,
+        version: str,
+        peers: Peers | None,
+    ) -> None:
+        self._store = store
+        self._leader = leader
+        self._census = census
+        self._clock = clock
+        self._node_id = node_id
+        self._version = version
+        self._peers = peers
+
+    # ---- status --------------------------------------------------------------------------------------
+
+    async def info(self, *, stale: bool, all_managers: bool = False) -> control.ClusterInfoResponse:
+        """Returns the status of the cluster, with this manager's view of etcd if the caller may see it."""
+        response = await self._cluster_view(stale=stale)
+        status, caller = self._store.engine.status(), current_call().caller
+        response.team = caller.team
+        response.engine = "embedded" if status.datastore is None else "etcd"
+        if status.datastore is None:
+            return response
+        datastore = datastore_health.describe(status.datastore, status.problem, self._clock.unix_ms())
+        warnings = [each.what for each in datastore.findings if not each.note]
+        if sees_datastore(caller):
+            response.datastore.CopyFrom(datastore)
+            await self._gather_findings(response, self._peers if all_managers else None)
+        else:
+            problem = DatastoreFull("", "") if datastore.full else status.problem
+            warnings = [explain(problem, caller)[0]] if problem else []
+        if not caller.forwarded_by:  # otherwise the manager that asks adds its own
+            response.warnings.extend(
+                f"{text} (see orch doctor etcd)" for text in warnings if text != response.no_leader_reason
+            )
+        return response
+
+    async def leader_view(self) -> control.ClusterInfoResponse:
+        """Returns the cluster's information as this manager, the leader, sees it."""
+        status, now_ms = self._store.engine.status(), self._clock.unix_ms()
+        info = self._managers_view()
+        if status.datastore is not None:
+            info.datastore.CopyFrom(datastore_health.describe(status.datastore, status.problem, now_ms))
+        return await self._store.read_in_thread("", lambda: self._with_objects(info))
+
+    async def _gather_findings(self, response: control.ClusterInfoResponse, peers: Peers | None) -> None:
+        """Adds the other managers' findings about etcd, and notes on each finding who has it."""
+        findings = response.datastore.findings
+        names = {member.node_id: member.hostname or member.node_id for member in response.members}
+        for finding in findings:
+            finding.managers.append(names.get(self._node_id, "this manager"))
+
+        async def ask(peers: Peers, address: str) -> Sequence[control.DatastoreFinding]:
+            try:
+                return (await peers.cluster_info(address)).datastore.findings
+            except OrchError:
+                what, advice = "the manager does not answer", "check orchd and its log on that host"
+                return [control.DatastoreFinding(subject="manager", what=what, advice=advice)]
+
+        if peers is None:
+            return
+        others = [member for member in response.members if member.node_id != self._node_id]
+        answers = await asyncio.gather(*(ask(peers, member.address) for member in others))
+        for member, answer in zip(others, answers, strict=True):
+            for found in answer:
+                if (same := next((each for each in findings if each.what == found.what), None)) is None:
+                    same = findings.add(subject=found.subject, what=found.what, advice=found.advice, note=found.note)
+                same.managers.append(names[member.node_id])
+
+    async def _cluster_view(self, *, stale: bool) -> control.ClusterInfoResponse:
+        """Returns the leader's view of the cluster, or the local view if `stale` is set or there is no leader."""
+        found = self._leader.locate()
+        if self._peers is None or (found is not None and found.here):
+            return await self._own_view()
+        if stale or found is None:
+            return await self._probed_view(self._peers)
+        try:
+            response = await self._peers.cluster_info(found.address)
+        except OrchError as error:
+            _log.warning("cluster.info_failed", address=found.address, reason=error)
+            response = await self._probed_view(self._peers)
+            response.warnings.append(f"the leader ({found.address}) did not respond; showing this manager's view")
+        response.node_id = self._node_id
+        response.version = self._version
+        return response
+
+    async def _probed_view(self, peers: Peers) -> control.ClusterInfoResponse:
+        """Returns the local view after probing each manager, because only the leader tracks reachability."""
+
+        async def probe(view: MemberView) -> MemberView:
+            is_self = view.member.node_id == self._node_id
+            return replace(view, reachable=is_self or await peers.is_reachable(view.member.address))
+
+        return await self._own_view(await asyncio.gather(*map(probe, members_of(self._store.engine))))
+
+    def _managers_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
+        """Returns the part of the local view that does not grow with the cluster."""
+        status = self._store.engine.status()
+        members = probed or members_of(self._store.engine)
+        response = control.ClusterInfoResponse(
+            version=self._version,
+            raft_term=status.term,
+            raft_index=status.applied_index,
+            tolerates=self._store.engine.quorum.failure_tolerance(member.quorum_status for member in members),
+            node_id=self._node_id,
+            managers_needed=self._store.engine.quorum.needed(sum(member.votes for member in members)),
+        )
+        for cluster in self._store.all(Cluster)[:1]:
+            response.cluster.CopyFrom(redacted(cluster).cluster)
+        for item in members:
+            member = item.member
+            node = self._store.get(Node, member.node_id)
+            response.members.add(
+                raft_id=member.raft_id,
+                node_id=member.node_id,
+                address=member.address,
+                leader=item.is_leader,
+                learner=member.suffrage is Suffrage.LEARNER,
+                reachable=item.reachable,
+                match_index=item.match if status.datastore is None else 0,
+                hostname=node.description.hostname if node is not None else "",
+            )
+            if item.is_leader:
+                response.leader_node_id = member.node_id
+        if not response.leader_node_id:
+            response.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
+            response.no_leader_reason, response.no_leader_advice = self._leader.no_leader_reason(current_call().caller)
+            response.tolerates = 0
+        response.warnings.extend(self._warnings(response))
+        return response
+
+    async def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
+        return await in_thread(self._store, partial(self._with_objects, self._managers_view(probed)))
+
+    def _with_objects(self, response: control.ClusterInfoResponse) -> control.ClusterInfoResponse:
+        nodes = self._store.all(Node)
+        response.stacks = len(self._store.all(Stack))
+        response.services = len(queries.services(self._store))
+        faulted = [item for item in faulted_objects(self._store) if is_visible(self._store, item)]
+        response.warnings.extend(
+            f"{label_of(type(item))} {name_of(item)} is faulted: {item.fault}" for item in faulted[:_FAULT_WARNINGS]
+        )
+        response.faulted_networks.extend([item for item in faulted if isinstance(item, Network)][:_FAULT_WARNINGS])
+        response.left_behind_volumes.extend(self._left_behind()[:_LEFT_BEHIND_VOLUMES])
+        for copy in response.left_behind_volumes:
+            copy.state = known_state(copy)
+        volumes = sorted({copy.volume for copy in response.left_behind_volumes})
+        response.volumes_without_usable_copy.extend(name for name in volumes if not has_usable_copy(self._store, name))
+        response.warnings.extend(
+            f"{node.description.hostname} cannot start tasks: {problems}"
+            for node in nodes
+            if (problems := node_problems(node))
+        )
+        if is_admin(current_call().caller) and is_converted(response.cluster):
+            response.upgrade_findings.extend(islice(upgrade_findings(self._store), _UPGRADE_FINDINGS))
+        response.nodes_by_state.update(Counter(node_status(node) for node in nodes))
+        response.tasks_by_state.update(self._census.by_state())
+        return response
+
+    def _left_behind(self) -> list[VolumeCopy]:
+        copies = (
+            copy
+            for copy in self._store.all(VolumeCopy)
+            if must_keep(known_state(copy)) or copy.volume.startswith(ORPHAN_PREFIX)
+        )
+        return [copy for copy in copies if is_name_visible(self._store, Volume, copy.volume)]
+
+    def _warnings(self, response: control.ClusterInfoResponse) -> list[str]:
+        voters = [member for member in response.members if not member.learner]
+        warnings = []
+        if not response.leader_node_id:
+            reason = response.no_leader_reason
+            problem = self._store.engine.status().problem
+            if problem and not response.raft_index:
+                warnings.append(f"this manager cannot work: {reason}. Tasks keep running, and other managers may work")
+            else:
+                warnings.append(f"there is no leader: {reason}. Tasks keep running, but nothing can be changed")
+            if problem:
+                warnings.append(response.no_leader_advice)
+            if response.raft_index:
+                warnings.append("the counts of nodes and tasks may be out of date")
+            if response.cluster.spec.autolock and problem is None:
+                warnings.append("a restarted manager stays unreachable until you run `orch cluster unlock` on its host")
+        else:
+            lost = [member.hostname or member.node_id for member in voters if not member.reachable]
+            if lost and not response.tolerates:
+                warnings.append(
+                    f"{', '.join(lost)} cannot be reached; the cluster cannot tolerate another manager failure"
+                )
+        if len(voters) > 1 and (warning := self._store.engine.quorum.size_warning(len(voters))):
+            warnings.append(warning)
+        return warnings
+
+    # ---- backup --------------------------------------------------------------------------------------
+
+    async def backup(self) -> AsyncIterator[control.BackupPart]:
+        """Streams a snapshot of the state: a header, the data and its digest.
+
+        Raises:
+            Unavailable: this manager has no state yet.
+        """
+        clusters = self._store.all(Cluster)
+        if not clusters:
+            raise Unavailable("cannot create a backup", "this manager has not received the state yet", "try again soon")
+        status = self._store.engine.status()
+        writer = self._store.snapshot()
+        yield control.BackupPart(
+            header=control.BackupHeader(
+                format=backups.FORMAT,
+                cluster_id=clusters[0].id,
+                index=status.applied_index,
+                term=status.term,
+                created_at_unix_ms=self._clock.unix_ms(),
+                version=self._version,
+                node_id=self._node_id,
+            )
+        )
+        # Later writes do not affect the snapshot. The buffer is no larger than the store, which is in memory anyway.
+        stream = io.BytesIO()
+        await asyncio.to_thread(writer, stream)
+        data = stream.getbuffer()
+        for start in range(0, len(data), _PART_BYTES):
+            yield control.BackupPart(data=bytes(data[start : start + _PART_BYTES]))
+        digest = hashlib.sha256(data).digest()
+        yield control.BackupPart(trailer=control.BackupTrailer(size_bytes=len(data), digest=digest))

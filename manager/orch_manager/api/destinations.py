@@ -1,0 +1,148 @@
+"""Serves the calls that add, list, remove and test the destinations of notifications. No error quotes a URL."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+from typing import Final
+from urllib.parse import urlsplit
+
+from orch_manager.api.stacks.membership import current_author
+from orch_manager.clock import IdSource
+from orch_manager.errors import translate_errors
+from orch_manager.notifications.notifier import NOTIFICATIONS_ID, Notifier
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_proto.control_pb2 import AddDestinationRequest
+from orch_proto.defaults import NOTIFY_DESTINATIONS
+from orch_proto.objects_pb2 import Destination, Notification, Notifications
+from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
+_URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9]{0,31})://[^\0-\x1f]*")
+_WEB: Final = ("http", "https")
+#: Other schemes may have a token or a secret topic in the place of the host.
+_SCHEMES_WITH_HOST: Final = (*_WEB, "json", "jsons", "form", "forms", "xml", "xmls", "mailto", "mailtos")
+_ADD: Final = "cannot add the destination"
+_URL_ADVICE: Final = (
+    "use a webhook's https://HOST/PATH, mailtos://USER:PASSWORD@HOST?to=ADDRESS, ntfys://HOST/TOPIC or another URL of "
+    "Apprise (https://appriseit.com/services/), in single quotes"
+)
+
+
+class DestinationApi:
+    """The handler for requests about destinations. It runs on the leader."""
+
+    def __init__(self, store: Store, notifier: Notifier, ids: IdSource) -> None:
+        self._store, self._notifier, self._ids = store, notifier, ids
+
+    async def add(self, request: AddDestinationRequest) -> Destination:
+        """Checks a URL without contacting it, and stores it.
+
+        Raises:
+            InvalidArgument: the URL or the name is not valid.
+            AlreadyExists: the name is taken, or the URL was added in another way.
+            ResourceExhausted: there are too many destinations.
+        """
+        if request.name and not _NAME.fullmatch(request.name):
+            raise InvalidArgument(_ADD, "the name is not valid", "use letters, digits, '_', '.' and '-'")
+        url = request.url.strip()
+        scheme, masked = _scheme_and_mask(url)
+        if request.heartbeat and scheme not in _WEB:
+            raise InvalidArgument(_ADD, "a heartbeat needs an http or https URL", "use the URL that your monitor shows")
+        if scheme not in _WEB and (reason := await self._notifier.run_sender("check", url, Notification())):
+            raise InvalidArgument(_ADD, f"the URL cannot be used: {reason}", _URL_ADVICE)
+        kind = "heartbeat" if request.heartbeat else "webhook" if scheme in _WEB else scheme
+        new = Destination(id=self._ids.new(), masked_url=masked, heartbeat=request.heartbeat, added_by=current_author())
+
+        def write(transaction: Transaction) -> Destination:
+            exists = transaction.get(Notifications, NOTIFICATIONS_ID) is not None
+            edited = transaction.edit(Notifications, NOTIFICATIONS_ID) if exists else Notifications(id=NOTIFICATIONS_ID)
+            for each in edited.destinations:
+                is_same_url = edited.urls[each.id] == url
+                if is_same_url and request.name in ("", each.name) and request.heartbeat == each.heartbeat:
+                    return each
+                if is_same_url or each.name == request.name:
+                    reason = f"{each.name} has the same {'URL' if is_same_url else 'name'}"
+                    raise AlreadyExists(_ADD, reason, f"remove it first: orch notify rm {each.name}")
+            if len(edited.destinations) >= NOTIFY_DESTINATIONS:
+                raise ResourceExhausted(_ADD, f"the limit is {NOTIFY_DESTINATIONS}", "remove one with orch notify rm")
+            taken = {each.name for each in edited.destinations}
+            names = itertools.chain([request.name or kind], (f"{kind}-{number}" for number in itertools.count(2)))
+            new.name = next(name for name in names if name not in taken)
+            edited.destinations.append(new)
+            edited.urls[new.id] = url
+            if exists:
+                transaction.update(edited)
+            else:
+                transaction.create(edited)
+            return new
+
+        with translate_errors(_ADD):
+            return await self._store.update(write, reason="add destination")
+
+    async def remove(self, name: str) -> Destination:
+        """Removes a destination, by its name or URL. Raises NotFound if there is none."""
+        what = "cannot remove the destination"
+
+        def write(transaction: Transaction) -> Destination:
+            stored = transaction.get(Notifications, NOTIFICATIONS_ID) or Notifications()
+            found = _find(stored, name, what)
+            if len(stored.destinations) == 1:
+                transaction.delete(Notifications, NOTIFICATIONS_ID)
+            else:
+                edited = transaction.edit(Notifications, NOTIFICATIONS_ID)
+                edited.destinations.remove(found)
+                del edited.urls[found.id]
+                transaction.update(edited)
+            return found
+
+        with translate_errors(what):
+            return await self._store.update(write, reason="remove destination")
+
+    async def test(self, name: str) -> list[Destination]:
+        """Tests one destination, or all if `name` is empty. Raises NotFound if there is none."""
+        what, stored = "cannot send a test message", self._notifier.stored()
+        if not stored.destinations:
+            raise NotFound(what, "there is no destination", "add one with orch notify add URL")
+        chosen = {each.id: each for each in ([_find(stored, name, what)] if name else stored.destinations)}
+        await asyncio.gather(*(self._notifier.test(each, current_author()) for each in chosen.values()))
+        return [each for each in self.described() if each.id in chosen]
+
+    def described(self) -> list[Destination]:
+        """Returns the destinations with their last results."""
+        described = []
+        for each in self._notifier.stored().destinations:
+            last = self._notifier.record.deliveries.get(each.id)
+            described.append(Destination(last_delivery=last, queued=len(self._notifier.queued(each))))
+            described[-1].MergeFrom(each)
+        return described
+
+
+def _find(stored: Notifications, name: str, what: str) -> Destination:
+    for each in stored.destinations:
+        if name in (each.name, stored.urls[each.id]):
+            return each
+    reason = f"none is named {name}" if _NAME.fullmatch(name) else "none has this name or URL"
+    raise NotFound(what, reason, "list them with orch notify ls")
+
+
+def _scheme_and_mask(url: str) -> tuple[str, str]:
+    """Returns a URL's scheme, and the URL with at most its domain. Even a subdomain can be a token."""
+    if (match := _URL.fullmatch(url)) is None:
+        raise InvalidArgument(_ADD, "this is not a valid URL", _URL_ADVICE)
+    scheme, host = match[1].lower(), ""
+    try:
+        parts = urlsplit(url)
+        # An unescaped / in a password makes the user look like the host.
+        if scheme in _SCHEMES_WITH_HOST and (scheme in _WEB or "@" not in parts.path + parts.fragment):
+            host, _ = parts.hostname or "", parts.port  # reading the port checks it
+    except ValueError:
+        host = ""
+    if scheme in _WEB and (not host or " " in url):
+        raise InvalidArgument(_ADD, "the URL has a space, or its host or port is not valid", _URL_ADVICE)
+    labels = host.split(".")
+    if len(labels) > 2 and not labels[-1].isdigit():
+        host = ".".join(["***", *labels[-2:]])
+    return scheme, f"{scheme}://{host}/***" if host else f"{scheme}://***"

@@ -1,0 +1,84 @@
+"""Enforces referential integrity: objects in use cannot be deleted, and removed objects cannot be referenced."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orch_manager.api.nodes import removal_problem
+from orch_manager.api.stacks import pruning
+from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_name_visible
+from orch_manager.state import task_states
+from orch_manager.state.objects import missing_references, used_ids
+from orch_manager.state.queries import label_of, name_of
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_model.ingress.entrances import routes_among
+from orch_model.services.modes import is_standalone
+from orch_model.services.releases import serving_specs
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import EndpointSpec
+from orch_rpc.errors import NotFound
+
+
+def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: ServiceSpec, what: str) -> None:
+    """Checks the references that a spec adds to the old one.
+
+    Raises:
+        NotFound: a network, secret or config has been deleted or is marked for deletion.
+    """
+    for object_id in sorted(used_ids(spec) - used_ids(old)):
+        item = reader.get(Network, object_id) or reader.get(Secret, object_id) or reader.get(Config, object_id)
+        if item is None:
+            raise NotFound(what, f"{', '.join(missing_references(reader, spec))} no longer exists")
+        if pruning.is_marked(item):
+            raise NotFound(what, f"{label_of(type(item))} {name_of(item)} has been removed", "create it again")
+
+
+def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
+    """Yields the specs that tasks are created from, each with the name of its service."""
+    for service in reader.all(Service):
+        for spec in serving_specs(service):
+            yield name_of(service), spec
+        if routes := routes_among(service.entrances):
+            yield name_of(service), ServiceSpec(endpoint=EndpointSpec(routes=routes))
+
+
+def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
+    """Returns the names of the services that use an object, including those that are being removed."""
+    users = {name for name, spec in _specs_in_use(reader) if item.id in used_ids(spec)}
+    if isinstance(item, Network):
+        users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
+    return users
+
+
+def _used_by(reader: StoreReader, names: set[str]) -> str:
+    hidden = {name for name in names if not is_name_visible(reader, Service, name)}
+    names = names - hidden
+    containers = {name for name in names if any(map(is_standalone, reader.find(Service, name=name)))}
+    groups = (("service", names - containers), ("container", containers))
+    users = [f"{noun}{'s' * (len(group) > 1)} {', '.join(sorted(group))}" for noun, group in groups if group]
+    users += [HIDDEN_SERVICE] if hidden else []
+    return f"it is used by {' and '.join(users)}" if users else ""
+
+
+def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one return per kind
+    """Returns why an object cannot be removed, or an empty string."""
+    if isinstance(item, Node):
+        refused = removal_problem(item, force=force)
+        return refused[0] if refused else ""
+    if isinstance(item, Service):
+        return ""
+    if isinstance(item, Network) and item.spec.ingress:
+        return "it is used by the services without networks, and disappears with the last of them"
+    if isinstance(item, (Network, Secret, Config)):
+        removed = {name_of(service) for service in reader.all(Service) if service.pending_delete}
+        return _used_by(reader, users_of(reader, item) - removed)
+    if isinstance(item, Volume):
+        mounts = ((name, mount) for name, spec in _specs_in_use(reader) for mount in spec.task.container.mounts)
+        return _used_by(reader, {name for name, mount in mounts if mount.source == item.spec.annotations.name})
+    if isinstance(item, Stack):
+        return "stacks are removed with orch stack rm"
+    if isinstance(item, Task):
+        return "tasks cannot be removed directly: scale or remove the service"
+    return "it cannot be removed this way"

@@ -1,0 +1,418 @@
+"""The gRPC servicer of the control API, which control.proto defines."""
+# ruff: noqa: N802 - gRPC defines the method names
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+
+from orch_consensus.errors import DatastoreFull
+from orch_manager.api.autolock import change_key, current_key, format_key
+from orch_manager.api.cluster import ClusterApi
+from orch_manager.api.destinations import DestinationApi
+from orch_manager.api.listing import Lister
+from orch_manager.api.logins import list_logins, remove_login, set_login
+from orch_manager.api.objects import ObjectApi
+from orch_manager.api.rebalance import rebalance
+from orch_manager.api.stacks.membership import current_author
+from orch_manager.api.stacks.rollback import diff
+from orch_manager.api.stacks.service import StackApi
+from orch_manager.api.streams import StreamApi
+from orch_manager.api.threads import in_thread
+from orch_manager.api.usage import drop_foreign_usage
+from orch_manager.api.volume_calls import VolumeCalls
+from orch_manager.api.volume_transfers.service import VolumeTransferApi
+from orch_manager.api.watching import watch
+from orch_manager.audit.reader import AuditReader
+from orch_manager.authorization.lookup import resolve
+from orch_manager.authorization.ownership import hide_other_stacks, is_visible
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.events.reader import EventReader
+from orch_manager.migration.migrator import Migrator
+from orch_manager.route_certificates.issuer import Issuer
+from orch_manager.state.logins import add_credentials
+from orch_manager.state.queries import kind_of, redacted
+from orch_manager.state.task_states import last_placed
+from orch_manager.state.traffic import TrafficTable
+from orch_manager.store.store import Store
+from orch_manager.teams.calls import list_teams, remove_team, set_team
+from orch_model.ingress.entrances import held_routes
+from orch_model.nodes import REPEATABLE_CALLS
+from orch_model.services.modes import is_standalone
+from orch_proto import control_pb2 as control
+from orch_proto.control_pb2_grpc import ControlServicer
+from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task
+from orch_rpc.access import Callers, category_of
+from orch_rpc.actions import AuditAction
+from orch_rpc.audit import record_refusal
+from orch_rpc.authorization import current_call
+from orch_rpc.channels import STALE_METADATA
+from orch_rpc.errors import Denial
+
+_Context = Any
+_Destinations = control.DestinationsResponse
+
+
+class ControlService(ControlServicer):
+    """The servicer that routes each control request to its handler.
+
+    Args:
+        store: the cluster state.
+        lister: lists objects.
+        stacks: handles stacks.
+        objects: handles individual objects.
+        streams: handles logs, exec and image data.
+        calls: sends requests to nodes.
+        volumes: completes the calls about volumes.
+        transfers: exports, imports and moves volumes.
+        cluster: handles cluster-level requests.
+        audit: reads the audit log.
+        events: reads the events.
+        migration: moves the state to another engine.
+        destinations: handles the destinations of notifications.
+        traffic: the requests that nodes have reported.
+        issuer: obtains the certificates of routes.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        *,
+        lister: Lister,
+        stacks: StackApi,
+        objects: ObjectApi,
+        streams: StreamApi,
+        calls: NodeCallClient,
+        volumes: VolumeCalls,
+        transfers: VolumeTransferApi,
+        cluster: ClusterApi,
+        audit: AuditReader,
+        events: EventReader,
+        migration: Migrator,
+        destinations: DestinationApi,
+        traffic: TrafficTable,
+        issuer: Issuer,
+    ) -> None:
+        self._store = store
+        self._lister = lister
+        self._stacks = stacks
+        self._objects = objects
+        self._streams = streams
+        self._calls = calls
+        self._volumes = volumes
+        self._transfers = transfers
+        self._cluster = cluster
+        self._audit = audit
+        self._migration = migration
+        self._events = events
+        self._destinations = destinations
+        self._traffic = traffic
+        self._issuer = issuer
+
+    async def _barrier(self, *, stale: bool) -> None:
+        """Makes subsequent reads linearizable, unless the client accepts stale data."""
+        if not stale:
+            with translate_errors("cannot read the cluster's state"):
+                await self._store.read_barrier()
+
+    # ---- stacks --------------------------------------------------------------------------------------
+
+    async def ApplyStack(self, request: control.ApplyStackRequest, context: _Context) -> control.ApplyStackResponse:
+        """Deploys a stack."""
+        del context
+        request.author = current_author()  # regardless of the name in the request
+        response = await self._stacks.apply(request)
+        if response.stack_id:
+            await self._issuer.retry(self._store.find(Service, stack_id=response.stack_id))
+        return response
+
+    async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:
+        """Returns what a deploy would change."""
+        del context
+        may_deploy = bool(category_of(current_call().caller) & Callers.DEPLOYERS)
+        return await self._stacks.plan(request, read_only=not may_deploy)
+
+    async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:
+        """Compares versions of a stack."""
+        await self._barrier(stale=is_stale(context))
+        return await in_thread(self._store, lambda: diff(self._store, request))
+
+    async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:
+        """Starts removing a stack."""
+        del context
+        return await self._stacks.remove(request)
+
+    # ---- objects -------------------------------------------------------------------------------------
+
+    async def Get(self, request: control.GetRequest, context: _Context) -> control.GetResponse:
+        """Returns one object."""
+        await self._barrier(stale=request.stale or is_stale(context))
+        kind = kind_of(request.kind)
+        find = partial(resolve, self._store, kind, request.reference)
+        is_exact = kind is Cluster or self._store.get(kind, request.reference) is not None
+        item = find() if is_exact and not current_call().caller.team else await in_thread(self._store, find)
+        return control.GetResponse(object=redacted(item))
+
+    async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
+        """Lists the objects of one kind."""
+        await self._barrier(stale=request.stale or is_stale(context))
+        response = await in_thread(self._store, lambda: self._lister.answer(request))
+        response.datastore_full = isinstance(self._store.engine.status().problem, DatastoreFull)
+        return response
+
+    async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
+        """Creates one object."""
+        del context
+        created, warnings = await self._objects.create(request)
+        return control.CreateResponse(object=redacted(created), warnings=warnings)
+
+    async def Update(self, request: control.UpdateRequest, context: _Context) -> control.UpdateResponse:
+        """Updates one object."""
+        del context
+        updated, warnings = await self._objects.update(request)
+        if isinstance(updated, Service) and await self._issuer.retry([updated]):
+            updated = self._store.get(Service, updated.id) or updated
+        return control.UpdateResponse(object=redacted(updated), warnings=warnings)
+
+    async def Remove(self, request: control.RemoveRequest, context: _Context) -> control.RemoveResponse:
+        """Removes one object."""
+        del context
+        container = resolve(self._store, Service, request.reference) if request.volumes else Service()
+        run = last_placed(self._store.find(Task, service_id=container.id)) if is_standalone(container) else None
+        object_id, name, warnings = await self._objects.remove(request)
+        if run is not None and object_id == container.id:
+            warnings += await self._volumes.remove_anonymous(run)
+        return control.RemoveResponse(id=object_id, name=name, warnings=warnings)
+
+    async def ScaleServices(
+        self, request: control.ScaleServicesRequest, context: _Context
+    ) -> control.ScaleServicesResponse:
+        """Sets replica counts."""
+        del context
+        return control.ScaleServicesResponse(
+            services=[redacted(item).service for item in await self._objects.scale(request)]
+        )
+
+    async def PlanScale(self, request: control.ScaleServicesRequest, context: _Context) -> control.PlanStackResponse:
+        """Returns what scaling would change."""
+        await self._barrier(stale=is_stale(context))
+        return await self._objects.plan_scale(request)
+
+    async def PlanUpdate(self, request: control.UpdateRequest, context: _Context) -> control.PlanStackResponse:
+        """Returns what an update would change."""
+        await self._barrier(stale=is_stale(context))
+        return await self._objects.plan_update(request)
+
+    async def Rebalance(self, request: control.RebalanceRequest, context: _Context) -> control.RebalanceResponse:
+        """Evens out replicas."""
+        del context
+        return await rebalance(self._store, request)
+
+    async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
+        """Streams changes."""
+        await self._barrier(stale=request.stale or is_stale(context))
+        async for event in watch(self._store, request):
+            yield event
+
+    async def Events(self, request: control.EventsRequest, context: _Context) -> AsyncIterator[control.ClusterEvent]:
+        """Streams human-readable events."""
+        await self._barrier(stale=is_stale(context) or bool(request.until_position))
+        async for event in self._events.events(request):
+            if not request.until_position:
+                event.ClearField("swarm_events")
+            yield event
+
+    async def ObjectEvents(
+        self, request: control.ObjectEventsRequest, context: _Context
+    ) -> AsyncIterator[control.ObjectEvent]:
+        """Streams recent and new events in Docker's format."""
+        del context
+        async for event in self._events.object_events(request):
+            yield event
+
+    # ---- cluster -------------------------------------------------------------------------------------
+
+    async def ClusterInfo(self, request: control.ClusterInfoRequest, context: _Context) -> control.ClusterInfoResponse:
+        """Returns the status of the cluster."""
+        return await self._cluster.info(stale=is_stale(context), all_managers=request.all_managers)
+
+    async def AuditLog(self, request: control.AuditLogRequest, context: _Context) -> control.AuditLogResponse:
+        """Returns a page of audit records."""
+        del context
+        return await self._audit.page(request)
+
+    async def ReportRefusal(
+        self, request: control.ReportRefusalRequest, context: _Context
+    ) -> control.ReportRefusalResponse:
+        """Records a client's refusal under the client's own name, because the manager cannot verify it."""
+        del context
+        call = current_call()
+        record_refusal(
+            call.method, call.caller, AuditAction(request.action, request.object), Denial.reported(request.reason)
+        )
+        return control.ReportRefusalResponse()
+
+    async def Backup(self, request: control.BackupRequest, context: _Context) -> AsyncIterator[control.BackupPart]:
+        """Streams a consistent snapshot of the state."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        async for part in self._cluster.backup():
+            yield part
+
+    async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
+        """Returns the unlock key. With a stale read, the last manager that runs can help to unlock the others."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return control.UnlockKeyResponse(unlock_key=format_key(current_key(self._store.all(Cluster))))
+
+    async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
+        """Rotates the unlock key, or turns autolock on or off."""
+        del context
+        return control.UnlockKeyResponse(unlock_key=format_key(await change_key(self._store, request.action)))
+
+    async def Migrate(self, request: control.MigrateRequest, context: _Context) -> control.MigrateResponse:
+        """Moves the state to another engine."""
+        del context
+        return await self._migration.migrate(request)
+
+    # ---- teams ---------------------------------------------------------------------------------------
+
+    async def SetTeam(self, request: control.SetTeamRequest, context: _Context) -> control.TeamChange:
+        """Creates or changes a team."""
+        del context
+        with translate_errors(f"cannot set team {request.team.name}"):
+            return await self._store.update(partial(set_team, request), reason="set team", in_thread=True)
+
+    async def ListTeams(self, request: control.ListTeamsRequest, context: _Context) -> control.ListTeamsResponse:
+        """Lists the teams."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        teams = await in_thread(self._store, partial(list_teams, self._store, current_call().caller))
+        return control.ListTeamsResponse(teams=teams)
+
+    async def RemoveTeam(self, request: control.RemoveTeamRequest, context: _Context) -> control.TeamChange:
+        """Removes a team."""
+        del context
+        with translate_errors(f"cannot remove team {request.name}"):
+            return await self._store.update(partial(remove_team, request), reason="remove team", in_thread=True)
+
+    # ---- registry logins -----------------------------------------------------------------------------
+
+    async def SetLogin(self, request: control.SetLoginRequest, context: _Context) -> control.SetLoginResponse:
+        """Stores a login for the whole cluster."""
+        del context
+        await set_login(self._store, request.login)
+        return control.SetLoginResponse()
+
+    async def ListLogins(self, request: control.ListLoginsRequest, context: _Context) -> control.ListLoginsResponse:
+        """Lists the logins."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return control.ListLoginsResponse(logins=list_logins(self._store))
+
+    async def RemoveLogin(self, request: control.RemoveLoginRequest, context: _Context) -> control.RemoveLoginResponse:
+        """Removes a login."""
+        del context
+        await remove_login(self._store, request)
+        return control.RemoveLoginResponse()
+
+    # ---- notifications -------------------------------------------------------------------------------
+
+    async def AddDestination(self, request: control.AddDestinationRequest, context: _Context) -> _Destinations:
+        """Adds a destination."""
+        del context
+        return _Destinations(destinations=[await self._destinations.add(request)])
+
+    async def ListDestinations(self, request: control.ListDestinationsRequest, context: _Context) -> _Destinations:
+        """Lists the destinations."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return _Destinations(destinations=self._destinations.described())
+
+    async def RemoveDestination(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
+        """Removes a destination."""
+        del context
+        return _Destinations(destinations=[await self._destinations.remove(request.name)])
+
+    async def TestDestinations(self, request: control.DestinationRequest, context: _Context) -> _Destinations:
+        """Sends a test message."""
+        await self._barrier(stale=is_stale(context))
+        return _Destinations(destinations=await self._destinations.test(request.name))
+
+    # ---- nodes ---------------------------------------------------------------------------------------
+
+    async def ListTraffic(self, request: control.ListTrafficRequest, context: _Context) -> control.ListTrafficResponse:
+        """Returns the requests of the routes that the caller may see, and the usage of autoscaled services."""
+        del context
+        store, reasons = self._store, self._traffic.autoscaling
+
+        def visible() -> list[Service]:
+            services = [resolve(store, Service, request.service)] if request.service else store.all(Service)
+            measured = (service for service in services if held_routes(service) or service.id in reasons)
+            return [service for service in measured if is_visible(store, service)]
+
+        found = await in_thread(store, visible)
+        autoscaling = {service.id: reasons[service.id] for service in found if service.id in reasons}
+        return control.ListTrafficResponse(routes=self._traffic.routes(found), autoscaling=autoscaling)
+
+    async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
+        """Sends a short request to one node or to all ready nodes."""
+        del context
+        only = resolve(self._store, Node, request.node) if request.node else None
+        nodes = [] if request.call.volume_list.only_recorded else await self._calls.nodes_to_call(only)
+        if only is None and request.call.WhichOneof("call") in ("volume_prune", "disk_usage"):
+            nodes += self._calls.unattached_nodes()  # so that the user learns which ones were left out
+        if wanted := set(request.node_ids):
+            nodes = [node for node in nodes if node.id in wanted]
+        if request.call.HasField("image_resolve"):
+            add_credentials(self._store, request.call.image_resolve)
+        responses = await self._volumes.send(request.call, nodes)
+        if not responses or any(response.result.error.code == "UNAVAILABLE" for response in responses):
+            # If the nodes have left for a new leader, this fails, and the call is repeated there.
+            await self._confirm_leadership(request.call)
+        await self._volumes.complete(request.call, responses, only)
+        if request.call.HasField("usage"):
+            await in_thread(self._store, partial(drop_foreign_usage, self._store, responses))
+        for response in responses if current_call().caller.team else ():
+            await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
+        return control.CallNodesResponse(answers=responses)
+
+    async def _confirm_leadership(self, call: NodeCall) -> None:
+        if call.WhichOneof("call") in REPEATABLE_CALLS and not call.volume_list.only_recorded:
+            await self._barrier(stale=False)
+            if not self._calls.is_leader:
+                raise LeaderRequired("cannot call the nodes")
+
+    async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
+        """Streams log lines."""
+        del context
+        async for lines in self._streams.logs(request):
+            yield lines
+
+    async def Exec(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Runs a command in a task."""
+        del request_iterator
+        async for output in self._streams.exec(context):
+            yield output
+
+    async def SendToNode(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Streams image data to a node."""
+        del request_iterator
+        async for output in self._streams.send_to_node(context):
+            yield output
+
+    async def TransferVolume(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Exports, imports or moves a volume."""
+        del request_iterator
+        async with aclosing(self._transfers.serve(context)) as outputs:
+            async for output in outputs:
+                yield output
+
+
+def is_stale(context: _Context) -> bool:
+    """Returns whether the client accepts this manager's local state, which may be out of date."""
+    return STALE_METADATA[0] in tuple(context.invocation_metadata() or ())

@@ -1,0 +1,151 @@
+"""Updates, scales, restarts and rolls back services, and runs jobs. Both the writes and their plans use this."""
+
+from __future__ import annotations
+
+from orch_manager.admission.autoscale import check_count
+from orch_manager.admission.quotas import check_quotas
+from orch_manager.admission.routes import RequestContext
+from orch_manager.admission.services import ServiceWrite, admit_services, respelled
+from orch_manager.api.object_checks import check_spec, check_version
+from orch_manager.api.references import check_not_removed
+from orch_manager.api.stacks.membership import StackMembership
+from orch_manager.authorization.lookup import resolve
+from orch_manager.control_loops.orchestrator import jobs, schedules
+from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
+from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
+from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
+from orch_manager.releases.pods import added_sharers, as_given_up, is_given_up
+from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
+from orch_manager.state.containers import update_tasks
+from orch_manager.state.objects import copy_spec, missing_references
+from orch_manager.state.pods import pod_services
+from orch_manager.state.queries import name_of
+from orch_manager.store.schema import StoreObject, copy_of
+from orch_manager.store.transaction import Transaction
+from orch_model.job_runs import active_run
+from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_suspended
+from orch_model.services.pods import is_pod_release
+from orch_proto.control_pb2 import ScaleServicesRequest, UpdateRequest
+from orch_proto.objects_pb2 import Service, Stack, Task
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+
+def restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
+    """Returns the spec for a restart or rollback, which keeps the current replica count."""
+    if not isinstance(current, Service):
+        raise InvalidArgument(what, "only services can be restarted or rolled back")
+    if request.restart:
+        spec = copy_spec(current.spec)
+        spec.task.force_update += 1
+        return spec
+    return rollback_spec(current, what, force=request.force)
+
+
+def write_spec(
+    transaction: Transaction,
+    service: Service,
+    spec: ServiceSpec,
+    what: str,
+    *,
+    membership: StackMembership,
+    now_ms: int,
+    rollback: bool,
+    run_jobs: bool = False,
+) -> tuple[Service, list[str]]:
+    """Admits and writes a service's new spec, and what follows for its pod. Returns the service and any warnings."""
+    if rollback:
+        members = [Member(spec, service), *rollbacks_of_mates(transaction, service, what)]
+    else:
+        spec = copy_spec(respelled(spec, service))
+        spec.task.pod_version = service.spec.task.pod_version  # another member may have changed during the request
+        members = [Member(spec, service)]
+    for new, current in members:
+        if rollback and (missing := missing_references(transaction, new)):
+            reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
+            stack = transaction.get(Stack, service.stack_id)
+            advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
+            raise FailedPrecondition(what, reason, advice)
+        check_not_removed(transaction, new, (current or service).spec, what)
+    given_up = added_sharers(transaction, service) if rollback and is_pod_release(service) else []
+    context = RequestContext(now_ms, service.team, is_rollback=rollback, pruned=[*map(name_of, given_up)])
+    warnings = admit_services(transaction, [ServiceWrite(*member) for member in members], what, context)
+    members += number_pods(transaction, members, context.pruned)
+    is_done = rollback and runs_once(spec, service)
+    if is_done and run_jobs:  # a completed task of that revision may still have its slot
+        spec.task.force_update = max(spec.task.force_update, service.spec.task.force_update) + 1
+    written = [with_new_spec(current, new, now_ms, is_rollback=rollback) for new, current in members if current]
+    edited = written[0]
+    if is_given_up(transaction, service):
+        edited.is_retiring = False  # an update tries it again
+    if is_done and not run_jobs:
+        skip_run(edited, now_ms)
+        warnings.append(f"{name_of(service)} is {NOT_RUN}")
+    membership.assign(transaction, edited, what)
+    check_quotas(transaction, written, what)
+    is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
+    if is_restart and is_scheduled(edited) and not is_suspended(edited):
+        schedules.start_run(edited, now_ms, "the job was restarted")
+    for each in written:
+        if rollback and not is_job(service):
+            note_requested_rollback(each, now_ms)
+        transaction.update(each)
+    for sharer in given_up:
+        transaction.update(as_given_up(sharer))
+    if is_standalone(edited):
+        update_tasks(transaction, edited)
+    return edited, warnings if rollback else []  # an update has collected them before the write
+
+
+def with_requested_run(transaction: Transaction, job: Service, author: str, now_ms: int, what: str) -> Service:
+    """Returns a copy of a job with a new run and the same spec.
+
+    Raises:
+        FailedPrecondition: it is not a job, has no replicas, or has a run in progress.
+    """
+    name = job.spec.annotations.name
+    if not is_job(job) or job.pending_delete:
+        raise FailedPrecondition(what, "it is not a job", "`orch job ls` lists the jobs")
+    if is_suspended(job):
+        raise FailedPrecondition(what, "it has no replicas", f"scale it first: orch service scale {name}=1")
+    if active_run(job) if is_scheduled(job) else jobs.is_in_progress(job, transaction.find(Task, service_id=job.id)):
+        advice = f"wait for it, or replace it: orch service restart {name}"
+        raise FailedPrecondition(what, f"run {job.spec_version} has not ended", advice)
+    admit_services(transaction, [ServiceWrite(copy_spec(job.spec), job)], what, RequestContext(now_ms, job.team))
+    if not is_scheduled(job):
+        return with_new_run(job, now_ms, accepts_stable=True)
+    schedules.start_run(edited := copy_of(job), now_ms, f"{author} started it")
+    return edited
+
+
+def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: str, now_ms: int) -> list[str]:
+    """Sets replica counts, and returns the IDs of the services."""
+    scaled: dict[str, Service] = {}
+    for scale in request.scales:
+        found: Service = resolve(transaction, Service, scale.service)
+        check_version(found, scale.version_index, what)
+        if is_global(found):
+            raise InvalidArgument(
+                what,
+                f"service {scale.service} is global: it runs one task on every eligible node",
+                "use placement constraints to select the nodes",
+            )
+        edited = with_replicas(found, scale.replicas, now_ms)
+        check_count(edited.spec, what)
+        check_spec("service", edited.spec, what)
+        if edited.spec.mode != found.spec.mode or found.pending_delete:
+            admit_services(
+                transaction, [ServiceWrite(edited.spec, found, is_scale=True)], what, RequestContext(now_ms, found.team)
+            )
+        scaled[found.id] = edited
+    sharers = [
+        with_replicas(sharer, owner.spec.mode.replicated.replicas, now_ms)
+        for owner in scaled.values()
+        for sharer in pod_services(transaction, owner)[1:]
+        if sharer.id not in scaled
+    ]
+    check_quotas(transaction, [*scaled.values(), *sharers], what)  # the orchestrator scales those
+    for edited in scaled.values():
+        if edited != transaction.get(Service, edited.id):
+            transaction.update(edited)
+    return list(scaled)

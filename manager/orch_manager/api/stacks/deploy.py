@@ -1,0 +1,444 @@
+"""Computes the changes of a stack deploy from the current state, the desired stack and the image digests.
+
+The code has no side effects. Both apply and plan use it, so a plan always matches the deploy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property, partial
+from typing import Final
+
+from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.privileges import describe_grants
+from orch_manager.admission.routes import RequestContext
+from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.api.stacks import pruning
+from orch_manager.api.stacks.changes import field_changes, route_changes
+from orch_manager.api.stacks.dry_run import service_context
+from orch_manager.api.stacks.history import push_version
+from orch_manager.api.stacks.images import Pin, apply_pins, pins_of
+from orch_manager.api.stacks.kept_secrets import older_secret_warnings
+from orch_manager.api.stacks.parts import Deployment, StackParts
+from orch_manager.api.stacks.pruned_services import prune_services
+from orch_manager.api.stacks.route_ports import set_route_ports
+from orch_manager.api.stacks.snapshots import snapshot
+from orch_manager.api.stacks.specs import in_dependency_order
+from orch_manager.api.stacks.volume_warnings import two_writers
+from orch_manager.clock import IdSource
+from orch_manager.control_loops.orchestrator import jobs
+from orch_manager.control_loops.orchestrator.slot_table import Slots
+from orch_manager.releases.changes import with_new_run, with_new_spec
+from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, runs_once, skip_run
+from orch_manager.releases.dependencies import restarts_with, start_waiting
+from orch_manager.releases.entrances import move_entrances
+from orch_manager.releases.judge import retry_if_unwell
+from orch_manager.releases.pauses import with_update_resumed
+from orch_manager.releases.pod_versions import Member, number_pods
+from orch_manager.releases.rollback import note_restored_release
+from orch_manager.releases.stack_versions import is_same_release, last_that_ran
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.queries import label_of, name_of
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
+from orch_model.limits import stack_size_problems
+from orch_model.services import effects
+from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.pods import partner_of
+from orch_model.services.releases import is_paused_by_failure, version_has_run
+from orch_model.services.revisions import has_fallback, is_waiting
+from orch_proto import defaults
+from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
+from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_IN_PROGRESS,
+    RELEASE_OUTCOME_ROLLED_BACK,
+    RELEASE_OUTCOME_SUCCEEDED,
+    Config,
+    Network,
+    Node,
+    Secret,
+    Service,
+    Stack,
+    StackVersion,
+    Task,
+)
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import UpdateState
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
+
+#: The size limit of the source text stored with a stack version.
+_SOURCE_CHARACTERS: Final = 64 * 1024
+_STORED_WARNINGS: Final = 20
+_AFTER_ROLLBACK: Final = {
+    UpdateState.UPDATE_STATE_ROLLBACK_STARTED: UpdateState.UPDATE_STATE_UPDATING,
+    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: UpdateState.UPDATE_STATE_COMPLETED,
+}
+
+
+class DeploymentPlanner:
+    """The computation of a single deployment.
+
+    Args:
+        reader: the cluster state; a transaction if the result will be applied.
+        request: the desired stack, already validated.
+        pins: the pinned images, by reference.
+        ids: generates object IDs.
+        now_ms: the Unix time recorded in versions and update statuses.
+        restored: for a rollback, the version whose spec the request has. Its images and contents are used again.
+    """
+
+    def __init__(
+        self,
+        reader: StoreReader,
+        request: ApplyStackRequest,
+        pins: Mapping[str, Pin],
+        *,
+        ids: IdSource,
+        now_ms: int,
+        restored: StackVersion | None = None,
+    ) -> None:
+        self._reader = reader
+        self._request = request
+        self._spec = request.spec
+        self._pins = pins
+        self._nodes = {node.id: node for node in reader.all(Node)}
+        self._volume_names = {volume.annotations.name for volume in request.spec.volumes}
+        self._ids = ids
+        self._now_ms = now_ms
+        self._restored = restored
+        self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
+        self._resumed: list[Service] = []
+        #: Names of the services that get new tasks.
+        self._replaced: set[str] = set()
+        self._stack = self._current_stack()
+        self._team = owner_by_name(reader, Stack, self._spec.name)
+        self._result = Deployment(self._stack.id if self._stack else ids.new(), 0, self._team)
+        self._parts = StackParts(reader, request.spec, self._result, ids=ids, restored=restored, what=self._what)
+
+    def compute(self) -> Deployment:
+        """Computes the deployment.
+
+        Raises:
+            FailedPrecondition: the stack is being removed, or a resource that it needs is missing or in use.
+            OutOfDate: the stack is no longer at the version in the request.
+            AlreadyExists: a name belongs to an object outside the stack.
+            NotFound: an external object does not exist.
+        """
+        self._parts.deploy()
+        if self._restored is not None:
+            self._result.warnings += older_secret_warnings(self._reader, self._result.stack_id, self._restored)
+        writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
+        self._result.warnings += admit_services(
+            self._reader, writes, self._what, self._context(), self._parts.new_networks
+        )
+        # After the services, whose refusal usually covers the whole stack.
+        parts = (*self._spec.networks, *self._spec.secrets, *self._spec.configs, *self._spec.volumes)
+        Allowance(self._reader, self._team).check(parts, self._what)
+        if not self._team:
+            changes = [(write.spec, write.current) for write in writes]
+            self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
+        members = [Member(write.spec, write.current) for write in writes]
+        members += number_pods(self._reader, members, self._context().pruned)
+        for write in members:
+            if self._is_done(write.spec, write.current) and not self._request.rollback.run_jobs:
+                self._restore_as_completed(write.spec, write.current)
+            else:
+                self._service(write.spec, write.current)
+        if self._restored is not None:
+            for item in (*self._result.creates, *self._result.updates, *self._resumed):
+                if isinstance(item, Service):
+                    note_restored_release(item, has_run=version_has_run(self._restored))
+        for item in self._result.updates if self._replaced else ():
+            if isinstance(item, Service) and item.spec.mode != (self._reader.get(Service, item.id) or item).spec.mode:
+                item.scaled = False  # the count is part of this release
+        self._handle_undeclared()
+        self._write_stack()
+        # Added last because resuming changes no spec and must not create a stack version.
+        self._result.updates += self._resumed
+        written = (*self._result.creates, *self._result.updates)
+        self._result.updates += move_entrances(self._reader, self._result.stack_id, written, self._now_ms)
+        for item in (*self._result.creates, *self._result.updates):
+            if isinstance(item, Service) and is_job(item):
+                item.deploy_request_id = self._request.request_id
+        return self._result
+
+    def _context(self) -> RequestContext:
+        secrets = {item.id: item for item in self._result.creates if isinstance(item, Secret)}
+        pruned = {service.spec.annotations.name for service in self._undeclared() if self._is_pruned(service)}
+        return RequestContext(self._now_ms, self._team, self._restored is not None, self._spec.name, secrets, pruned)
+
+    # ---- the stack itself ----------------------------------------------------------------------------
+
+    def _current_stack(self) -> Stack | None:
+        stack = next(iter(self._reader.find(Stack, name=self._spec.name)), None)
+        if stack is not None and stack.pending_delete:
+            why, users = "it is being removed", pruning.outside_users(self._reader, stack.id)
+            for kind in (Network, Secret, Config):
+                for item in (item for item in self._reader.find(kind, stack_id=stack.id) if item.id in users):
+                    why += f", but {users[item.id]} still uses its {label_of(kind)} {name_of(item)}"
+                    raise FailedPrecondition(self._what, why, "remove that user, or let it use another one")
+            raise FailedPrecondition(self._what, why, "wait until it is gone: orch stack ls")
+        version = stack.current.number if stack is not None else 0
+        if self._request.if_absent and stack is not None:
+            raise OutOfDate(self._what, "it exists already", "review the current version and try again")
+        if self._request.if_version and version != self._request.if_version:
+            reason = f"it is at version {version}, not {self._request.if_version}"
+            raise OutOfDate(self._what, reason, "review the current version and try again")
+        return stack
+
+    def _is_new_attempt(self, current: StackVersion) -> bool:
+        """Returns whether a request needs a version of its own, even if it changes nothing."""
+        if current.outcome == RELEASE_OUTCOME_ROLLED_BACK or current.atomic.HasField("failure"):
+            return True  # that version has been given up
+        return bool(self._request.atomic_timeout_ms) and not version_has_run(current) and not self._is_retry
+
+    def _write_stack(self) -> None:
+        number = self._stack.current.number if self._stack else 0
+        if self._stack and not self._result.changed and not self._is_new_attempt(self._stack.current):
+            self._result.last_good_version = (last_that_ran(self._stack) or StackVersion()).number
+            self._result.version = number
+            return
+        after = PendingState(self._reader)
+        for item in (*self._result.updates, *self._result.creates):
+            after.set(type(item), item.id, item)
+        version = snapshot(after, self._result.stack_id, self._spec.name)
+        if any(stack_size_problems(version.spec)):
+            reason = f"with what is no longer in the file, it exceeds {defaults.STACK_BYTES // defaults.MIB} MiB"
+            raise InvalidArgument(self._what, reason, "remove them with --prune, or split the stack")
+        version.number, version.author, version.deployed_at_unix_ms = number + 1, self._request.author, self._now_ms
+        version.source = self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else ""
+        if self._restored is not None:
+            version.restored_version, version.request_id = self._restored.number, self._request.request_id
+            version.message = f"rollback to version {self._restored.number}"
+        self._result.version = number + 1
+        if self._stack is None:
+            stack = Stack(id=self._result.stack_id, current=version, team=self._team)
+            stack.annotations.name = self._spec.name
+            self._result.creates.append(stack)
+            return
+        self._result.last_good_version = (last_that_ran(self._stack, version) or StackVersion()).number
+        stack = copy_of(self._stack)
+        if self._request.atomic_timeout_ms and self._result.last_good_version:
+            version.request_id = self._request.request_id
+            version.atomic.fallback_version = self._result.last_good_version
+            version.atomic.deadline_unix_ms = self._now_ms + self._request.atomic_timeout_ms
+        if self._restored is not None and stack.current.atomic.HasField("failure"):
+            stack.current.atomic.warnings.extend(self._result.warnings[:_STORED_WARNINGS])
+        push_version(self._reader, stack, version)
+        self._result.updates.append(stack)
+
+    # ---- services ------------------------------------------------------------------------------------
+
+    def _service_write(self, desired: ServiceSpec) -> ServiceWrite:
+        name = desired.annotations.name
+        current: Service | None = self._parts.own(Service, name)
+        find = partial(self._parts.find_declared, name)
+        spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
+        if self._restored is not None:
+            is_derived = spec.HasField("autoscale") or partner_of(spec.task)
+            is_scaled = current is not None and current.scaled and not is_derived
+            if current is not None and is_scaled and current.spec.mode != spec.mode and self._changes_release:
+                spec.mode.CopyFrom(current.spec.mode)
+                kept, earlier = (
+                    item.mode.replicated.replicas or item.mode.replicated_job.total_completions
+                    for item in (spec, desired)
+                )
+                self._result.warnings.append(
+                    f"service {name} stays scaled to {kept}; version {self._restored.number} had {earlier}"
+                )
+            return ServiceWrite(respelled(spec, current), current)
+        retained = pins_of(current.spec.task) if current and self._request.resolve_image in ("changed", "never") else {}
+        apply_pins({**self._pins, **retained}, spec.task)
+        set_route_ports(spec, current, self._pins, self._what)
+        return ServiceWrite(respelled(spec, current), current, from_file=True)
+
+    @cached_property
+    def _changes_release(self) -> bool:
+        """Whether a rollback is about more than replica counts and labels."""
+        return bool(self._stack and self._restored and not is_same_release(self._stack.current, self._restored))
+
+    def _service(self, spec: ServiceSpec, current: Service | None) -> None:
+        if current is not None:
+            restarts = restarts_with(spec.depends_on, self._replaced)
+            restarts |= self._is_done(spec, current) and not is_job(current) and not self._is_retry
+            spec.task.force_update = current.spec.task.force_update + restarts
+        if current is None:
+            self._create_service(spec)
+        elif current.is_retiring:
+            self._take_back(current, spec)
+        elif current.spec == spec and self._needs_new_run(current):
+            edited = with_new_run(current, self._now_ms)
+            self._resumed.append(edited)
+            change = FieldChange(
+                path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
+            )
+            self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
+        elif current.spec == spec and is_paused_by_failure(current):
+            edited, change = with_update_resumed(current, self._now_ms)
+            self._resumed.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
+        elif current.spec == spec and self._restored and current.update_status.state in _AFTER_ROLLBACK:
+            # What the service did on its own is now the desired state, and no longer a failure.
+            edited = copy_of(current)
+            edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
+            self._review(edited)
+            self._resumed.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+        elif current.spec == spec:
+            restarted = copy_of(current)
+            if is_waiting(current):
+                # Restart the wait, because this deploy may have changed the dependencies.
+                start_waiting(restarted, self._now_ms)
+            self._review(restarted)
+            if restarted != current or (self._restored and has_fallback(current)):
+                self._resumed.append(restarted)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+        else:
+            self._change_service(current, spec)
+
+    def _create_service(self, spec: ServiceSpec) -> Service:
+        new = Service(
+            id=self._ids.new(),
+            spec=spec,
+            spec_version=1,
+            revision=1,
+            rolls_with_pod=bool(partner_of(spec.task)),
+            stack_id=self._result.stack_id,
+            team=self._team,
+        )
+        start_waiting(new, self._now_ms)
+        self._result.creates.append(new)
+        self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
+        return new
+
+    @property
+    def _is_retry(self) -> bool:
+        """Whether an earlier attempt of this rollback or atomic deploy has made the current version."""
+        request_id = self._request.request_id
+        return bool(request_id and self._stack and self._stack.current.request_id == request_id)
+
+    @cached_property
+    def _one_shots(self) -> set[str]:
+        return completed_in_history(self._stack, self._restored) if self._stack and self._restored else set()
+
+    def _is_done(self, spec: ServiceSpec, current: Service | None) -> bool:
+        """Returns whether this is a rollback, and the spec a job or one-shot task."""
+        return self._restored is not None and (runs_once(spec, current) or spec.annotations.name in self._one_shots)
+
+    def _restore_as_completed(self, spec: ServiceSpec, current: Service | None) -> None:
+        spec.task.force_update = (current or Service()).spec.task.force_update
+        if current is None:
+            skip_run(self._create_service(spec), self._now_ms)
+        elif current.spec != spec or current.is_retiring:
+            edited = with_new_spec(current, spec, self._now_ms, is_rollback=True)
+            edited.is_retiring = False
+            edited.ClearField("update_status")
+            skip_run(edited, self._now_ms)
+            self._result.updates.append(edited)
+            fields = field_changes(current.spec, spec, self._network_names)
+            for change in fields:
+                change.restarts_tasks = False
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+        else:
+            edited = copy_of(current)
+            edited.ClearField("update_status")
+            # The abandoned release may have started a run. A first attempt may finish, but no other begins.
+            is_working = current.outcome == RELEASE_OUTCOME_IN_PROGRESS and not (
+                is_waiting(current) or current.trial.cause
+            )
+            if current.outcome != RELEASE_OUTCOME_SUCCEEDED and not is_working:
+                skip_run(edited, self._now_ms)
+            if edited != current:
+                self._resumed.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+        self._result.changes[-1].remark = NOT_RUN
+
+    def _take_back(self, retiring: Service, spec: ServiceSpec) -> None:
+        service = copy_of(retiring)
+        service.is_retiring = False
+        if service.spec == spec:
+            self._review(service)
+            self._result.updates.append(service)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, service)
+        else:
+            self._change_service(service, spec)
+        self._result.changes[-1].remark = "no longer retiring"
+
+    def _change_service(self, current: Service, spec: ServiceSpec) -> None:
+        edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
+        if is_paused_by_failure(edited):
+            edited, _ = with_update_resumed(edited, self._now_ms)
+        self._review(edited)
+        self._result.updates.append(edited)
+        fields = field_changes(current.spec, spec, self._network_names)
+        in_place = edited.spec_version == current.spec_version or effects.only_limits_differ(current.spec, spec)
+        replaces = (is_job(current) and not is_scheduled(edited)) or not in_place
+        placement = [change for change in fields if change.path.startswith(("deploy.placement", "platform"))]
+        if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:
+            replaces = True
+            for change in placement:
+                change.restarts_tasks = True
+        if replaces:
+            self._replaced.add(spec.annotations.name)
+        self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+
+    def _review(self, edited: Service) -> None:
+        """Deals with trouble that a service had before this deploy, and that the deploy does not end."""
+        retry_if_unwell(self._reader, edited, self._now_ms)
+        name, user = name_of(edited), edited.update_status.paused_by
+        if user:
+            self._result.warnings.append(
+                f"{user} has paused the update of {name}: `orch service resume {name}` continues it"
+            )
+
+    @cached_property
+    def _network_names(self) -> dict[str, str]:
+        stored = {network.id: network.spec.annotations.name for network in self._reader.all(Network)}
+        return stored | {network_id: name for name, network_id in self._parts.networks.items()}
+
+    def _needs_new_run(self, service: Service) -> bool:
+        """Returns whether an unchanged service is an idle job that no earlier attempt of this request has run."""
+        if is_scheduled(service):
+            return False
+        if self._request.request_id and self._request.request_id == service.deploy_request_id:
+            return False
+        return is_job(service) and not jobs.is_in_progress(service, self._reader.find(Task, service_id=service.id))
+
+    # ---- objects missing from the file ---------------------------------------------------------------
+
+    def _undeclared(self) -> list[Service]:
+        desired = {spec.annotations.name for spec in self._spec.services}
+        return [
+            service
+            for service in self._reader.find(Service, stack_id=self._result.stack_id)
+            if service.spec.annotations.name not in desired
+            and not (service.pending_delete or (self._restored and is_standalone(service)))
+            and not service.spec.task.standalone.like_service_id
+        ]
+
+    def _is_pruned(self, undeclared: Service) -> bool:
+        if undeclared.is_retiring:
+            return True
+        return self._request.prune and name_of(undeclared) not in self._request.inactive_services
+
+    def _kept_warning(self, name: str) -> str:
+        if name in self._request.inactive_services:
+            return f"service {name} is in no active profile and keeps running: `orch service rm {name}` removes it"
+        return f"service {name} is not in the file and keeps running: --prune removes it"
+
+    def _handle_undeclared(self) -> None:
+        if self._stack is None:
+            return
+        kept: set[str] = set()
+        pruned: list[Service] = []
+        for service in self._undeclared():
+            if self._is_pruned(service):
+                pruned.append(service)
+            else:
+                kept.add(service.id)
+                self._result.warnings.append(self._kept_warning(name_of(service)))
+                self._result.warnings += two_writers(service, self._result.creates)
+        prune_services(self._reader, self._stack, pruned, self._result, self._now_ms)
+        if self._request.prune:
+            self._parts.prune(kept)

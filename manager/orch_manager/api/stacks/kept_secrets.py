@@ -1,0 +1,87 @@
+"""Decides which secrets and certificates a stack's rollback keeps, and names the secrets that it takes back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orch_manager.api.stacks.snapshots import amend, list_externals
+from orch_manager.store.tables import StoreReader
+from orch_model.services.secret_variables import secret_references
+from orch_proto.objects_pb2 import Secret, Service, StackVersion
+from orch_proto.types_pb2 import SecretReference, SecretVariable
+
+_Use = SecretReference | SecretVariable
+
+
+def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, keep_secrets: bool) -> StackVersion:
+    """Returns a copy of a version with the present certificates, and with `keep_secrets`, all present secrets."""
+    version = StackVersion()
+    version.CopyFrom(stored)
+    kept = set(version.secret_ids) if keep_secrets else set()
+    certified = {
+        route.host: route
+        # A successor's certificate comes last, and wins.
+        for service in sorted(reader.find(Service, stack_id=stack_id), key=lambda service: not service.is_retiring)
+        for route in service.spec.endpoint.routes
+        if route.certificate_id and not service.pending_delete
+    }
+    for route in (route for spec in version.spec.services for route in spec.endpoint.routes if route.certificate_id):
+        if present := certified.get(route.host):
+            route.certificate, route.certificate_id = present.certificate, present.certificate_id
+            kept.add(route.certificate)
+        elif keep_secrets:
+            route.certificate_id = _named(reader, route.certificate).id
+    if keep_secrets:
+        for use, now in _uses(reader, stack_id, version):
+            use.secret_name, use.secret_id = now.secret_name, now.secret_id
+            kept.add(use.secret_name)
+    for name in kept:
+        secret = _named(reader, name)
+        if secret.stack_id != stack_id:
+            continue
+        if name in version.secret_ids:
+            version.secret_ids[name] = secret.id
+        else:
+            amend(reader, version, secret, is_removed=False)
+    list_externals(version.spec)
+    return version
+
+
+def older_secret_warnings(reader: StoreReader, stack_id: str, version: StackVersion) -> list[str]:
+    """Returns a warning for each secret of a version that would take the place of a newer one."""
+    swaps = [(name, secret_id, _named(reader, name).id) for name, secret_id in version.secret_ids.items()]
+    swaps += [(use.secret_name, use.secret_id, now.secret_id) for use, now in _uses(reader, stack_id, version)]
+    names = set()
+    for name, restored_id, present_id in swaps:
+        restored, present = reader.get(Secret, restored_id), reader.get(Secret, present_id)
+        if restored and present and restored.meta.created_at_unix_ms < present.meta.created_at_unix_ms:
+            names.add(name)
+    advice = "--keep-secrets prevents that; afterwards, deploy the newer content again"
+    return [f"the older content of secret {name} returns ({advice})" for name in sorted(names)]
+
+
+def _uses(reader: StoreReader, stack_id: str, version: StackVersion) -> Iterator[tuple[_Use, _Use]]:
+    """Yields each use of a secret in a version, and what its service has in that place now.
+
+    A secret may have been rotated under a new name. If the place is empty, the secret with the old name counts.
+    """
+    present = {
+        (service.spec.annotations.name, _place(use)): use
+        for service in reader.find(Service, stack_id=stack_id)
+        for use in secret_references(service.spec.task.container)
+        if not service.pending_delete
+    }
+    for spec in version.spec.services:
+        for use in secret_references(spec.task.container):
+            by_name = SecretReference(secret_name=use.secret_name, secret_id=_named(reader, use.secret_name).id)
+            yield use, present.get((spec.annotations.name, _place(use)), by_name)
+
+
+def _place(use: _Use) -> str:
+    if isinstance(use, SecretVariable):
+        return f"${use.variable}"
+    return use.file.path or use.secret_name
+
+
+def _named(reader: StoreReader, name: str) -> Secret:
+    return next(iter(reader.find(Secret, name=name)), Secret())

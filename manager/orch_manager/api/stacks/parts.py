@@ -1,0 +1,276 @@
+"""Deploys the parts of a stack that its services use: networks, secrets, configs and volumes."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from orch_manager.admission.neighbours import check_team_subnets
+from orch_manager.api.stacks import pruning
+from orch_manager.api.stacks.changes import field_changes
+from orch_manager.api.stacks.snapshots import content_ids
+from orch_manager.clock import IdSource
+from orch_manager.control_loops.allocator.addresses import AllocationError
+from orch_manager.control_loops.allocator.planning import SubnetPlan
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.volume_copies import current_copies
+from orch_manager.state.volume_options import with_passwords
+from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_model.access.teams import ADMINISTRATORS, describe_owner
+from orch_model.labels import SUPERSEDED_LABEL
+from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
+from orch_proto.objects_pb2 import (
+    Config,
+    Network,
+    Secret,
+    Stack,
+    StackVersion,
+    Volume,
+)
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, StackSpec
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+
+
+@dataclass(slots=True)
+class Deployment:
+    """The objects that a deploy writes, in order, and the changes that it reports."""
+
+    stack_id: str
+    version: int
+    #: Who owns the stack and all its objects.
+    team: str = ADMINISTRATORS
+    creates: list[StoreObject] = field(default_factory=list)
+    updates: list[StoreObject] = field(default_factory=list)
+    changes: list[ObjectChange] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    grants: list[Grant] = field(default_factory=list)
+    #: The last version that ran before this deploy, or 0.
+    last_good_version: int = 0
+
+    @property
+    def changed(self) -> bool:
+        """Whether the deploy writes anything."""
+        return bool(self.creates or self.updates)
+
+    def note(self, kind: ChangeKind.ValueType, item: StoreObject, fields: Iterable[Any] = ()) -> None:
+        """Adds a change to the report."""
+        schema = SCHEMA[type(item)]
+        name = item.annotations.name if isinstance(item, Stack) else item.spec.annotations.name  # type: ignore[union-attr]
+        self.changes.append(ObjectChange(change=kind, kind=schema.number, id=item.id, name=name, fields=fields))
+
+
+class StackParts:
+    """Adds the changes of those parts to a `Deployment`. `DeploymentPlanner` explains the arguments and the errors."""
+
+    def __init__(
+        self,
+        reader: StoreReader,
+        spec: StackSpec,
+        result: Deployment,
+        *,
+        ids: IdSource,
+        restored: StackVersion | None,
+        what: str,
+    ) -> None:
+        self._reader, self._spec, self._result = reader, spec, result
+        self._ids, self._restored, self._what = ids, restored, what
+        self._subnets = SubnetPlan(reader)
+        #: The IDs of the objects that services may use, by name.
+        self.networks: dict[str, str] = {}
+        self._secrets: dict[str, str] = {}
+        self._configs: dict[str, str] = {}
+        #: The networks that the deploy creates, by ID.
+        self.new_networks: dict[str, NetworkSpec] = {}
+
+    def deploy(self) -> None:
+        """Finds the external objects, and creates or updates the others."""
+        self._resolve_externals()
+        for network in self._spec.networks:
+            self._network(network)
+        for secret in self._spec.secrets:
+            self._content(Secret, secret, self._secrets)
+        for config in self._spec.configs:
+            self._content(Config, config, self._configs)
+        for volume in self._spec.volumes:
+            self._volume(volume)
+
+    def _resolve_externals(self) -> None:
+        externals: tuple[tuple[Any, Iterable[str], dict[str, str]], ...] = (
+            (Network, self._spec.external_networks, self.networks),
+            (Secret, self._spec.external_secrets, self._secrets),
+            (Config, self._spec.external_configs, self._configs),
+        )
+        for kind, names, known in externals:
+            label = SCHEMA[kind].label
+            for name in names:
+                found = next(iter(self._reader.find(kind, name=name)), None)
+                if found is None or pruning.is_marked(found):
+                    advice = f"create it first: orch {label} create {name}"
+                    raise NotFound(self._what, f"{label} {name} is declared external and does not exist", advice)
+                known[name] = found.id
+
+    def own(self, kind: Any, name: str) -> Any:
+        """Returns this stack's object with that name, or None. Raises AlreadyExists if it has another owner."""
+        found = next(iter(self._reader.find(kind, name=name)), None)
+        if found is None or found.stack_id == self._result.stack_id:
+            return found
+        if pruning.is_marked(found):
+            self._result.updates.append(pruning.renamed(found))
+            return None
+        owner = self._reader.get(Stack, found.stack_id)
+        owner_text = f"stack {owner.annotations.name}" if owner is not None else "no stack"
+        label = SCHEMA[kind].label
+        reason = f"{label} {name} exists and belongs to {owner_text}"
+        raise AlreadyExists(self._what, reason, f"rename it, declare it external, or remove that {label} first")
+
+    def _network(self, spec: NetworkSpec) -> None:
+        current: Network | None = self.own(Network, spec.annotations.name)
+        if current is None:
+            try:
+                self._subnets.take(spec)
+            except AllocationError as error:
+                reason = f"network {spec.annotations.name}: {error}"
+                raise FailedPrecondition(self._what, reason, error.advice) from error
+            check_team_subnets(self._reader, self._result.team, spec, self._what)
+            new = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
+            self.new_networks[new.id] = spec
+            self.networks[spec.annotations.name] = new.id
+            self._result.creates.append(new)
+            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
+            return
+        self.networks[spec.annotations.name] = current.id
+        differing = field_changes(current.spec, spec)
+        fixed = [change.path for change in differing if not change.path.startswith("labels.")]
+        if fixed:
+            self._result.warnings.append(
+                f"network {spec.annotations.name} is unchanged: {', '.join(fixed)} of a network cannot "
+                "change; remove the stack first to recreate it"
+            )
+            spec, differing = current.spec, []
+        if differing or current.pending_delete:
+            edited = copy_of(current)
+            edited.spec.CopyFrom(spec)
+            edited.pending_delete = False  # it may have been pruned by a deploy that then failed
+            self._result.updates.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, differing)
+            return
+        self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+
+    def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
+        """Deploys a secret or config. Content is immutable, so new content creates an object that takes the name."""
+        name = spec.annotations.name
+        current: Any = self.own(kind, name)
+        if self._restored is not None:
+            known[name] = self._restore_content(kind, spec, current, content_ids(self._restored, kind)[name])
+            return
+        is_kept = name in (self._spec.kept_secrets if kind is Secret else self._spec.kept_configs)
+        if is_kept and (current is None or current.spec.templated != spec.templated):
+            why = "has no stored content to keep" if current is None else "needs its content for a new template_driver"
+            raise FailedPrecondition(self._what, f"{SCHEMA[kind].label} {name} {why}", "deploy it with orch deploy")
+        same = is_kept or (current is not None and hmac.compare_digest(current.spec.data, spec.data))
+        if same and current.spec.templated == spec.templated:
+            known[name] = current.id
+            if current.spec.annotations != spec.annotations:
+                edited = copy_of(current)
+                edited.spec.annotations.CopyFrom(spec.annotations)
+                self._result.updates.append(edited)
+                self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, field_changes(current.spec, edited.spec))
+            else:
+                self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+            return
+        new = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
+        if kind is Config:
+            new.content_digest = hashlib.sha256(spec.data).hexdigest()
+        known[name] = new.id
+        if current is not None:
+            self._supersede(current, new.id)
+        self._result.creates.append(new)
+        change = ChangeKind.CHANGE_KIND_CREATE if current is None else ChangeKind.CHANGE_KIND_REPLACE
+        self._result.note(change, new)
+
+    def _supersede(self, current: Secret | Config, successor_id: str) -> None:
+        superseded = pruning.renamed(current)
+        superseded.spec.annotations.labels[SUPERSEDED_LABEL] = successor_id
+        self._result.updates.append(superseded)
+
+    def _restore_content(self, kind: Any, spec: SecretSpec | ConfigSpec, current: Any, object_id: str) -> str:
+        """Gives a kept secret or config its name back. It keeps its ID, so tasks that still use it keep running."""
+        kept: Any = self._reader.get(kind, object_id)
+        if kept is None or kept.stack_id != self._result.stack_id:
+            reason = f"the {SCHEMA[kind].label} {spec.annotations.name} of that version has been removed"
+            raise FailedPrecondition(self._what, reason, "deploy the earlier stack file instead")
+        if kept.spec.annotations == spec.annotations:
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, kept)
+            return object_id
+        is_replaced = current is not None and current.id != object_id
+        if is_replaced:
+            self._supersede(current, object_id)
+        edited = copy_of(kept)
+        edited.spec.annotations.CopyFrom(spec.annotations)
+        self._result.updates.append(edited)
+        self._result.note(ChangeKind.CHANGE_KIND_REPLACE if is_replaced else ChangeKind.CHANGE_KIND_UPDATE, edited)
+        return object_id
+
+    def _volume(self, spec: Any) -> None:
+        """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
+        found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
+        if found is not None and found.stack_id not in ("", self._result.stack_id):
+            self.own(Volume, spec.annotations.name)
+        if (owner := owner_by_name(self._reader, Volume, spec.annotations.name)) != self._result.team:
+            why = (
+                f"volume {spec.annotations.name} belongs to {describe_owner(owner)}, "
+                f"and the stack to {describe_owner(self._result.team)}"
+            )
+            advice = "give it another name" + ("" if self._result.team else ", or declare it external")
+            raise FailedPrecondition(self._what, why, advice)
+        spec = with_passwords(spec, (found or Volume()).spec)
+        if found is None:
+            new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
+            self._result.creates.append(new)
+            exists = current_copies(self._reader, spec.annotations.name)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE if exists else ChangeKind.CHANGE_KIND_CREATE, new)
+        elif found.spec != spec or found.stack_id != self._result.stack_id:
+            edited = copy_of(found)
+            edited.spec.CopyFrom(spec)
+            edited.stack_id = self._result.stack_id
+            self._result.updates.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, field_changes(found.spec, spec))
+        else:
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, found)
+
+    def find_declared(self, service: str, kind: Any, object_id: str, name: str) -> tuple[str, str]:
+        """Resolves a reference by name. A stack's services may use only what the stack declares."""
+        known = {Network: self.networks, Secret: self._secrets, Config: self._configs}[kind]
+        if name not in known:
+            label = SCHEMA[kind].label
+            reason = f"service {service} uses {label} {name}, which the stack does not declare"
+            raise InvalidArgument(self._what, reason, f"declare it under {label}s, or as external")
+        if self._restored is None or not object_id or object_id == known[name]:
+            return known[name], name
+        used: Any = self._reader.get(kind, object_id)
+        if used is not None and not pruning.is_marked(used):
+            return object_id, name  # the service had an earlier content than the rest of that version
+        label = SCHEMA[kind].label
+        self._result.warnings.append(f"service {service} gets the current {label} {name}: the earlier one is gone")
+        return known[name], name
+
+    def prune(self, kept_service_ids: Collection[str]) -> None:
+        """Marks the networks, secrets and configs that are no longer in the file, unless a kept service uses them."""
+        stack_id = self._result.stack_id
+        users = pruning.outside_users(self._reader, stack_id, kept_service_ids)
+        marked: list[Network | Secret | Config] = [
+            *pruning.marked_networks(self._reader, stack_id, self.networks),
+            *pruning.marked_contents(self._reader.find(Secret, stack_id=stack_id), self._secrets),
+            *pruning.marked_contents(self._reader.find(Config, stack_id=stack_id), self._configs),
+        ]
+        for item in marked:
+            if item.id in users:
+                what = f"{SCHEMA[type(item)].label} {item.spec.annotations.name}"
+                self._result.warnings.append(f"{what} is not removed: {users[item.id]} uses it")
+            else:
+                self._result.updates.append(item)
+                self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)

@@ -1,0 +1,63 @@
+"""Adds the removal of services to a deploy. `releases.retirement` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from orch_manager.admission.quotas import check_quotas
+from orch_manager.api.stacks.changes import route_changes
+from orch_manager.api.stacks.dry_run import DryRun
+from orch_manager.api.stacks.parts import Deployment
+from orch_manager.releases.retirement import as_removed, is_worth_keeping, stop_first_reasons
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_proto.control_pb2 import CHANGE_KIND_REMOVE
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_SUCCEEDED, Service, Stack
+from orch_rpc.errors import PolicyRefusal
+
+
+def prune_services(
+    reader: StoreReader, stack: Stack, pruned: Sequence[Service], result: Deployment, now_ms: int
+) -> None:
+    """Retires or removes each pruned service. `result` already has the other services of the deploy."""
+    written = [item for item in (*result.creates, *result.updates) if isinstance(item, Service)]
+    useful = [service for service in pruned if is_worth_keeping(reader, service)]
+    if not any(service.outcome == RELEASE_OUTCOME_IN_PROGRESS for service in written):
+        # This deploy tries nothing new, but it may repeat one that has not succeeded.
+        is_open = stack.current.outcome != RELEASE_OUTCOME_SUCCEEDED
+        useful = [service for service in useful if service.is_retiring and is_open]
+    reasons = stop_first_reasons(reader, useful, written)
+    retiring = {service.id: service for service in useful if service.id not in reasons}
+    removed = [as_removed(service, now_ms) for service in pruned if service.id not in retiring]
+    if retiring and (reason := _lack_of_room(reader, [*removed, *written], [*retiring.values()], now_ms)):
+        reasons |= dict.fromkeys(retiring, reason)
+        retiring = {}
+    for service in pruned:
+        edited = copy_of(service) if service.id in retiring else as_removed(service, now_ms)
+        edited.is_retiring = service.id in retiring
+        if edited != service:
+            result.updates.append(edited)
+        result.note(CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
+        if edited.is_retiring:
+            result.changes[-1].remark = "retiring: it runs until the release has succeeded"
+        elif service.id in reasons:
+            result.changes[-1].remark = f"it stops first, because {reasons[service.id]}"
+
+
+def _lack_of_room(reader: StoreReader, written: Sequence[Service], retiring: Sequence[Service], now_ms: int) -> str:
+    """Returns why the written services do not fit beside the retiring ones, or an empty string."""
+
+    def unplaced(services: Sequence[Service]) -> int:
+        return sum(plan.unplaced for plan in DryRun(reader, services, [each.id for each in services], now_ms).plans())
+
+    try:
+        check_quotas(reader, written, "cannot keep the pruned services")
+    except PolicyRefusal:
+        return "the release needs its share of the team's quota"
+    tasks = (service.spec.task for service in retiring)
+    if not any(task.resources.reservations.ByteSize() or task.container.device_requests for task in tasks):
+        return ""
+    beside = unplaced(written)
+    if beside and unplaced([*(as_removed(service, now_ms) for service in retiring), *written]) < beside:
+        return "the release needs the resources that it has reserved"
+    return ""

@@ -1,0 +1,92 @@
+"""Finds the port of routes and HTTP checks that name none: the only published one, or else the image's only one."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from orch_manager.api.stacks.images import Pin, ResolvedImages, resolve_in_registry
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.state.image_sources import sources_first
+from orch_model.ingress.parsing import tcp_ports, tcp_targets
+from orch_model.ingress.rules import unknown_port
+from orch_model.ingress.syntax import route_name
+from orch_model.services.port_checks import unknown_check_port
+from orch_proto.node_pb2 import ImageInspectCall, NodeCall, RegistryLogin
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import Route
+from orch_rpc.errors import InvalidArgument
+
+
+def _without_port(spec: ServiceSpec) -> list[Route]:
+    return [route for route in spec.endpoint.routes if not route.port and not route.redirect]
+
+
+def _check_needs_port(spec: ServiceSpec) -> bool:
+    health = spec.task.container.healthcheck
+    return health.HasField("http") and not health.http.port
+
+
+async def read_exposed_ports(
+    calls: NodeCallClient,
+    specs: Iterable[ServiceSpec],
+    facts: ResolvedImages,
+    what: str,
+    credentials_for: Callable[[str], RegistryLogin | None] | None,
+) -> None:
+    """Adds their ports to the pins that routes depend on. Without `credentials_for`, no registry is asked."""
+    unpublished = (spec for spec in specs if not tcp_targets(spec.endpoint.ports))
+    needy = (spec for spec in unpublished if _without_port(spec) or _check_needs_port(spec))
+    for image in sorted({spec.task.container.image for spec in needy}):
+        if "sha256:" not in (digest := (pin := facts.pins[image]).digest):
+            continue  # a plan's placeholder
+        call, found = NodeCall(image_inspect=ImageInspectCall(reference=digest)), []
+        async for answers in calls.call_in_waves(sources_first(calls.ready_nodes()), call):
+            if found := [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]:
+                break
+        if found:
+            exposed = _exposed(min(found, key=lambda item: item.image.unconfirmed).config_json)
+        elif "@" not in digest:
+            exposed = []
+        elif credentials_for is not None:
+            login = credentials_for(image)
+            exposed = [*(await resolve_in_registry(calls, digest, what, login, with_ports=True)).exposed_ports]
+        else:
+            continue
+        facts.pins[image] = replace(pin, ports=frozenset(tcp_ports(exposed)))
+
+
+def _exposed(config_json: bytes) -> list[str]:
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        return [str(entry) for entry in json.loads(config_json)["config"]["ExposedPorts"]]
+    return []
+
+
+def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[str, Pin], what: str) -> None:
+    """Gives routes and the HTTP check a port. While the image is unknown, as before a build, they keep theirs.
+
+    Raises:
+        InvalidArgument: there is not exactly one candidate.
+    """
+    image, published = spec.task.container.image, tcp_targets(spec.endpoint.ports)
+    candidates = published or pins.get(image, Pin("")).ports
+    present = {route_name(route): route.port for route in (current or Service()).spec.endpoint.routes}
+    for route in _without_port(spec):
+        if candidates is None:
+            route.port = present.get(route_name(route), 0)
+        elif len(candidates) == 1:
+            (route.port,) = candidates
+        else:
+            problem = unknown_port(route, candidates, "`ports`" if published else f"the image {image}")
+            raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}")
+    if _check_needs_port(spec):
+        check = spec.task.container.healthcheck.http
+        if (candidates := {route.port for route in spec.endpoint.routes} - {0} or candidates) is None:
+            check.port = (current or Service()).spec.task.container.healthcheck.http.port
+        elif len(candidates) == 1:
+            (check.port,) = candidates
+        else:
+            raise InvalidArgument(what, f"service {spec.annotations.name}: {unknown_check_port(check, candidates)}")

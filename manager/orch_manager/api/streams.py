@@ -1,0 +1,299 @@
+"""Connects client streams for logs, exec and image data to node relays."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any, Final
+
+from orch_manager.api.log_targets import LogTargets
+from orch_manager.api.threads import in_thread
+from orch_manager.authorization.image_scope import confine_image_call
+from orch_manager.authorization.lookup import find_target, resolve
+from orch_manager.authorization.scope import check_again
+from orch_manager.dispatcher.session import END_OF_STREAM
+from orch_manager.relay.broker import Relay, RelayBroker
+from orch_manager.relay.merge import LineMerger
+from orch_manager.relay.permits import NodePermits
+from orch_manager.state import task_states
+from orch_manager.state.image_sources import record_source
+from orch_manager.state.logins import add_credentials
+from orch_manager.state.owners import team_of
+from orch_manager.state.queries import name_of
+from orch_manager.store.store import Store
+from orch_manager.upgrade.old_nodes import check_nodes_know_team
+from orch_model.log_cursor import LogCursor
+from orch_model.nodes import FILE_CALLS
+from orch_model.services.constraints import first_violated
+from orch_model.services.modes import is_standalone
+from orch_proto.control_pb2 import LogsRequest
+from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Stack, Task
+from orch_rpc.actions import node_call_action, task_action
+from orch_rpc.authorization import current_call
+from orch_rpc.batching import log_batches
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable
+from orch_support.clock import now_unix_ms
+
+_Context = Any
+#: Holds the lines of nodes, the ID of each node whose stream has ended, and None when there may be new tasks.
+_LogQueue = asyncio.Queue[tuple[str, list[LogLine]] | str | None]
+#: The number of log batches buffered for a slow client.
+_QUEUE_BATCHES: Final = 64
+_LINES_PER_TURN: Final = 4000
+#: The shortest time between two checks for new tasks, or for a node, while following logs.
+_POLL_S: Final = 0.5
+
+
+class StreamApi:
+    """The handler for streaming requests that nodes serve.
+
+    Args:
+        store: the cluster state.
+        broker: opens relays to nodes.
+        permits: records the temporary permits of nodes.
+        node_id: this manager's node.
+    """
+
+    def __init__(self, store: Store, broker: RelayBroker, permits: NodePermits, node_id: str) -> None:
+        self._store = store
+        self._broker = broker
+        self._permits = permits
+        self._node_id = node_id
+
+    # ---- logs ----------------------------------------------------------------------------------------
+
+    async def logs(self, request: LogsRequest) -> AsyncIterator[LogLines]:
+        """Streams task logs in approximate time order. An unreachable node produces a notice instead of an error.
+
+        Following a service or stack includes tasks created later, until it is removed.
+        """
+        targets = await in_thread(self._store, lambda: LogTargets(self._store, request))
+        term = self._store.engine.status().term
+        options = LogsOptions()
+        options.CopyFrom(request.options)
+        queue: _LogQueue = asyncio.Queue(maxsize=_QUEUE_BATCHES)
+        merger = LineMerger()
+        readers: set[asyncio.Task[None]] = set()
+
+        def start_readers() -> None:
+            if self._store.engine.status().term != term:
+                # The nodes have moved to the new leader, so no more lines would arrive here.
+                raise Unavailable("cannot follow the logs", "the leader has changed", "repeat the command")
+            by_node: dict[str, list[str]] = {}
+            for task in targets.take():
+                by_node.setdefault(task.node_id, []).append(task.id)
+            for node_id, task_ids in by_node.items():
+                merger.add_stream(node_id)
+                cursor = LogCursor(LogsRequest(options=options), now_unix_ms())
+                reading = self._read_node(node_id, sorted(task_ids), cursor, targets, queue)
+                reader = asyncio.create_task(reading, name="logs-of-node")
+                readers.add(reader)
+                reader.add_done_callback(readers.discard)
+
+        async def report_changes() -> None:
+            while not signal.closed:
+                await signal.wait()
+                await queue.put(None)
+                await asyncio.sleep(_POLL_S)
+
+        async def report_elections() -> None:
+            async for _ in self._store.engine.leadership():
+                await queue.put(None)
+
+        signal = self._store.signal(Task, Service, Stack)
+        try:
+            start_readers()
+            options.tail_lines = -1  # tasks that start later are shown in full
+            if options.follow:
+                readers |= {asyncio.create_task(report_changes()), asyncio.create_task(report_elections())}
+            while not merger.finished or targets.may_grow:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(merger.wait_s()):
+                        item = await queue.get()
+                    if item is None:
+                        start_readers()
+                    elif isinstance(item, str):
+                        merger.finish(item)
+                    else:
+                        merger.add(item[0], map(self._named, item[1]))
+                for batch in log_batches(merger.take()):
+                    yield batch
+        finally:
+            signal.close()
+            for reader in readers:
+                reader.cancel()
+            await asyncio.gather(*readers, return_exceptions=True)
+
+    async def _read_node(
+        self, node_id: str, task_ids: list[str], cursor: LogCursor, targets: LogTargets, queue: _LogQueue
+    ) -> None:
+        """Queues a node's lines, and then its ID. Followed logs resume when the node returns from an outage."""
+        options, is_noted = cursor.next_request().options, False
+        # After an election the caller may reconnect before the node does.
+        if options.follow and self._broker.is_awaited(node_id):
+            await queue.put((node_id, [self._note(node_id, "delayed until it reconnects")]))
+            while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
+                await asyncio.sleep(_POLL_S)
+        while True:
+            error = CallError()
+            try:
+                call = RelayCall(logs=LogsCall(task_ids=task_ids, options=options))
+                async with self._broker.open(node_id, call) as relay:
+                    async for output in relay.outputs():
+                        lines = output.log_lines.lines
+                        for start in range(0, len(lines), _LINES_PER_TURN):
+                            await asyncio.sleep(0)
+                            turn = lines[start : start + _LINES_PER_TURN]
+                            if turn := list(filter(cursor.advance, turn)) if options.follow else turn:
+                                is_noted = False
+                                await queue.put((node_id, turn))
+                        error = output.error
+            except OrchError as refusal:
+                error = CallError(code=refusal.code.name, message=refusal.why or refusal.what)
+            resumes = options.follow and error.code == "UNAVAILABLE" and self._may_return(node_id, task_ids, targets)
+            if error.message and not is_noted:
+                problem = "missing until it reconnects" if resumes else "missing: " + error.message.replace("\n", ": ")
+                await queue.put((node_id, [self._note(node_id, problem)]))
+            if not resumes:
+                break
+            await asyncio.sleep(_POLL_S)
+            options, is_noted = cursor.next_request().options, True
+        await queue.put(node_id)
+
+    def _may_return(self, node_id: str, task_ids: list[str], targets: LogTargets) -> bool:
+        """Returns whether to wait for a node. A stream of single tasks ends when their node is marked down."""
+        node = self._store.get(Node, node_id)
+        if node is None or not any(self._store.get(Task, task_id) for task_id in task_ids):
+            return False
+        return node.status.state == NODE_STATE_READY or targets.may_grow
+
+    def _named(self, line: LogLine) -> LogLine:
+        """Fills in the service name and slot, which a restarted node no longer knows for finished tasks."""
+        if line.task_id and not line.service_name:
+            task = self._store.get(Task, line.task_id)
+            if task is not None:
+                line.service_name, line.slot = task.service_name, task.slot
+        return line
+
+    def _hostname(self, node_id: str) -> str:
+        node = self._store.get(Node, node_id)
+        return node.description.hostname if node is not None else node_id
+
+    def _note(self, node_id: str, problem: str) -> LogLine:
+        name = self._hostname(node_id)
+        text = f"logs of node {name} are {problem}"
+        return LogLine(node_id=node_id, node_hostname=name, stream="orch", line=text.encode())
+
+    # ---- exec ----------------------------------------------------------------------------------------
+
+    async def exec(self, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Relays a command or another call to a running task, piping its input and output."""
+        first = await context.read()
+        if first is END_OF_STREAM or first.WhichOneof("message") != "start":
+            raise InvalidArgument("cannot run a command", "the first message must be `start`")
+        kind = first.start.task_call.WhichOneof("call")
+
+        def admitted_task() -> Task:
+            task = self._running_task(first.start.target, kind)
+            current_call().action = task_action(first.start, task, self._hostname(task.node_id))
+            check_again(self._store, first)
+            if kind == "image_commit":
+                confine_image_call(self._store, current_call().caller, first.start.task_call)
+            return task
+
+        task = await in_thread(self._store, admitted_task)
+        if kind == "image_commit":
+            await record_source(self._store, task.node_id, first.start.task_call)
+        call = RelayCall(exec=first.start.call)
+        if kind is not None:
+            call = first.start.task_call
+        getattr(call, kind or "exec").task_id = task.id
+        async for output in self._pipe(context, task.node_id, call):
+            yield output
+
+    def _running_task(self, target: str, kind: str | None) -> Task:
+        """Returns the target's running task with the lowest slot. Some kinds of call refuse several matches.
+
+        A task that is shutting down is found only by its full ID. Any run of a standalone container leads to its files.
+        """
+        what = f"cannot reach '{target}'"
+        service_id, tasks = find_target(self._store, target)
+        if (service := self._store.get(Service, service_id)) and service.idle_since_unix_ms:
+            raise FailedPrecondition(what, "it is idle", "a request to one of its routes starts it")
+        runs = (task for task in tasks if is_standalone(task) and task.node_id)
+        if kind in FILE_CALLS and (run := task_states.newest(runs)):
+            return run
+        tasks = [task for task in tasks if task_states.should_run(task) or task.id == target]
+        running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
+        # A client attaches to a standalone container before it starts.
+        running = running or [task for task in tasks if is_standalone(task) and task.status.state == task_states.READY]
+        if not running:
+            raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")
+        if kind in ("pause", "kill", "copy_in") and len(running) > 1:
+            names = ", ".join(name_of(task) for task in running[:3])
+            raise FailedPrecondition(what, f"it runs {len(running)} tasks", f"name one of them: {names}")
+        if kind == "port_forward":  # during an update, a task that has passed its health check comes first
+            running = [task for task in running if task.status.state == task_states.RUNNING] or running
+        return min(running, key=lambda task: task.slot)
+
+    async def send_to_node(self, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Relays an image load, import or build to a node, followed by its data."""
+        first = await context.read()
+        if first is END_OF_STREAM or first.WhichOneof("message") != "start":
+            raise InvalidArgument("cannot send to a node", "the first message must be `start`")
+        reference = first.start.node
+        call = current_call()
+        # Default to the manager that the client contacted, even if it forwarded the call.
+        own_id = call.caller.forwarded_by or self._node_id
+        node_id = resolve(self._store, Node, reference).id if reference else own_id
+        if first.start.call.HasField("image_build"):
+            node_id = self._build_node_id(call.caller.team, node_id, is_chosen=bool(reference))
+        call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
+        await in_thread(self._store, lambda: confine_image_call(self._store, call.caller, first.start.call))
+        if first.start.call.WhichOneof("call") in ("image_build", "image_load"):  # only the node sees their names
+            node = self._store.get(Node, node_id) or Node()
+            check_nodes_know_team(self._store, call.caller.team, [node], "cannot store an image")
+        await record_source(self._store, node_id, first.start.call)
+        if (kind := first.start.call.WhichOneof("call") or "") in ("image_pull", "image_push"):
+            add_credentials(self._store, getattr(first.start.call, kind))
+        with self._permits.permitting(node_id, first.start.call):
+            async for output in self._pipe(context, node_id, first.start.call):
+                yield output
+
+    def _build_node_id(self, team: str, node_id: str, *, is_chosen: bool) -> str:
+        """Returns the node for a build. Its steps are containers, so they keep to the team's placement."""
+        constraints = tuple(team_of(self._store, team).constraints)
+        broken = first_violated(constraints, self._store.get(Node, node_id) or Node())
+        if not broken:
+            return node_id
+        if is_chosen:
+            why = f"team {team} runs only on nodes with {broken}"
+            advice = "use orch build without --node, which chooses a node"
+            raise FailedPrecondition(f"cannot build on {self._hostname(node_id)}", why, advice)
+        for node in sorted(self._store.all(Node), key=name_of):  # always the same one, which has the cache
+            if not task_states.unschedulable_reason(node) and not first_violated(constraints, node):
+                return node.id
+        why = f"no active node meets the constraints of team {team}: {', '.join(constraints)}"
+        raise FailedPrecondition("cannot build the image", why, "ask an admin to label or activate a node")
+
+    async def _pipe(self, context: _Context, node_id: str, call: RelayCall) -> AsyncIterator[RelayOutput]:
+        async with self._broker.open(node_id, call) as relay:
+            feeding = asyncio.create_task(self._feed(context, relay), name="relay-feed")
+            try:
+                async for output in relay.outputs():
+                    yield output
+            finally:
+                feeding.cancel()
+                await asyncio.gather(feeding, return_exceptions=True)
+
+    @staticmethod
+    async def _feed(context: _Context, relay: Relay) -> None:
+        """Forwards the client's frames, and fails the relay if one is invalid."""
+        try:
+            while (message := await context.read()) is not END_OF_STREAM:
+                if message.HasField("input"):
+                    await relay.send(message.input)
+        except OrchError as error:
+            await relay.ended(CallError(code=error.code.name, message=error.to_details()))

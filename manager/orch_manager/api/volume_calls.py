@@ -1,0 +1,277 @@
+"""The manager's side of volume calls to nodes. Nodes hold the data, and the store holds the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Final
+
+from orch_manager.admission import validation
+from orch_manager.admission.allowance import Allowance
+from orch_manager.api.threads import in_thread
+from orch_manager.api.volume_inventory import VolumeInventory
+from orch_manager.api.volume_listing import complete_listing, describe
+from orch_manager.clock import IdSource
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import translate_errors
+from orch_manager.state.owners import owner_of_new
+from orch_manager.state.task_states import node_is_up
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    DIVERGED,
+    copy_on,
+    forget,
+    has_usable_copy,
+    held_copies,
+    kept_copies,
+    known_state,
+    node_name,
+    record_created,
+    require_deletable,
+    require_room,
+)
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_manager.upgrade.old_nodes import check_nodes_know_team
+from orch_model.access import privileges
+from orch_model.services.releases import restorable_specs
+from orch_model.volumes.anonymous import anonymous_prefix, creator_key
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
+from orch_proto import defaults
+from orch_proto.control_pb2 import NodeResponse
+from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
+from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import VolumeSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PolicyRefusal
+
+_REMOVALS_PER_WRITE: Final = 200
+#: Compose gives this label to a container that takes over the anonymous volumes of another, by their names.
+_COMPOSE_REPLACEMENT: Final = "com.docker.compose.replace"
+
+
+class VolumeCalls:
+    """Keeps the store in sync as users create and remove volumes on nodes."""
+
+    def __init__(self, store: Store, calls: NodeCallClient, inventory: VolumeInventory, ids: IdSource) -> None:
+        self._store = store
+        self._calls = calls
+        self._inventory = inventory
+        self._ids = ids
+
+    async def send(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
+        """Completes a call in place, and sends it to the nodes.
+
+        Raises:
+            OrchError: a new volume's options are invalid, are not allowed or differ from the existing ones, or
+                the copy to be removed is held or must be kept.
+        """
+        await self._prepare(call, nodes)
+        team = call.volume_remove.team or call.volume_prune.team
+        check_nodes_know_team(self._store, team, nodes, "cannot remove volumes")
+        failures = await self._protect_kept_copies(call, nodes)
+        failed = {response.node_id for response in failures}
+        return await self._calls.call_all([node for node in nodes if node.id not in failed], call) + failures
+
+    async def _protect_kept_copies(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
+        """Refuses a removal, or narrows a prune. Returns the errors of the nodes that did not list their disks."""
+        removal = call.volume_remove
+        # A team removes only anonymous volumes, and must learn nothing about others.
+        is_removal = call.HasField("volume_remove") and not removal.names_copy and not removal.team
+        if not is_removal and not call.volume_prune.all:
+            return []
+        responses = await self._calls.call_all(nodes, NodeCall(volume_list=VolumeListCall(name=removal.name)))
+        for response in responses:
+            node_id, listed = response.node_id, response.result.volume_list.volumes
+            if is_removal:
+                require_deletable(
+                    self._store, f"cannot remove the volume {removal.name}", removal.name, node_id, listed
+                )
+            else:
+                kept = await in_thread(self._store, partial(kept_copies, self._store, node_id, listed))
+                call.volume_prune.keep.extend(filter(VOLUME_NAME.match, kept))  # a node could send a pattern
+        return [response for response in responses if response.result.HasField("error")]
+
+    async def _prepare(self, call: NodeCall, nodes: Sequence[Node]) -> None:
+        if call.WhichOneof("call") in ("volume_create", "volume_prune", "volume_remove"):
+            with translate_errors("cannot change the volumes"):
+                await self._store.read_barrier()  # a new leader may not have applied the latest services yet
+        if call.HasField("volume_prune"):
+            call.volume_prune.team = current_call().caller.team
+            held = {copy.volume for copy in held_copies(self._store)}
+            kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
+            call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held | kept
+        if call.HasField("volume_remove"):
+            call.volume_remove.is_local, call.volume_remove.team = False, current_call().caller.team
+            self._check_not_held(call.volume_remove.name, nodes)
+        if call.HasField("volume_create"):
+            await self._prepare_creation(call.volume_create, nodes)
+
+    async def complete(self, call: NodeCall, responses: list[NodeResponse], only: Node | None) -> None:
+        """Records what the nodes have done, and adds what the store knows to their responses.
+
+        Args:
+            call: the request.
+            responses: edited in place.
+            only: the node that the request names, if any.
+        """
+        match call.WhichOneof("call"):
+            case "volume_list":
+                listed = {response.node_id for response in responses if response.result.HasField("volume_list")}
+                unasked = [node for node in ([only] if only else self._store.all(Node)) if node.id not in listed]
+                if only and responses:
+                    unasked = []  # the one node that was asked for has to answer
+                work = partial(complete_listing, self._store, responses, unasked, call.volume_list.name)
+                await in_thread(self._store, work)
+            case "volume_create":
+                for response in (each for each in responses if each.result.HasField("volume_create")):
+                    await self._record_creation(call.volume_create, response.node_id)
+                    describe(self._store, response.node_id, response.result.volume_create)
+            case "volume_remove":
+                name = call.volume_remove.name
+                for response in () if call.volume_remove.team else responses:
+                    if response.result.error.code == "NOT_FOUND" and copy_on(self._store, name, response.node_id):
+                        response.result.ClearField("error")  # only its record was left
+                        response.result.volume_remove.SetInParent()
+                await self._record_removals(
+                    {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
+                )
+            case "volume_prune":
+                pruned = [response for response in responses if response.result.HasField("volume_prune")]
+                await self._record_removals({each.node_id: [*each.result.volume_prune.deleted] for each in pruned})
+                # An interrupted prune may have deleted volumes without recording it.
+                check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
+                await self._calls.paced([partial(check, each.node_id) for each in pruned])
+
+    async def remove_anonymous(self, run: Task) -> list[str]:
+        """Waits until a removed container is gone, and removes its unused anonymous volumes. Returns any warnings."""
+        container, node = run.spec.container, self._store.get(Node, run.node_id)
+        call = NodeCall(volume_prune=VolumePruneCall(only=[f"{anonymous_prefix(run.service_id)}*"]))
+        if _COMPOSE_REPLACEMENT in container.labels:
+            names = (mount.source for mount in container.mounts if mount.type == MOUNT_TYPE_VOLUME)
+            call.volume_prune.only.extend(filter(creator_key, names))
+        if node is None:
+            return []
+        if node_is_up(node):
+            with closing(self._store.signal(Service)) as signal, suppress(TimeoutError):
+                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 2000):
+                    while self._store.get(Service, run.service_id) and not signal.closed:
+                        await signal.wait()
+        await self._prepare(call, [node])
+        call.volume_prune.ClearField("team")  # the caller owns the container, whatever its name was at first
+        responses = await self._calls.call_all([node], call)
+        await self.complete(call, responses, node)
+        if responses[0].result.HasField("error") or self._store.get(Service, run.service_id):
+            name = node_name(self._store, node.id)
+            return [f"node {name} did not respond, so any anonymous volumes remain; run orch volume prune later"]
+        return []
+
+    def _check_not_held(self, name: str, nodes: Sequence[Node]) -> None:
+        for copy in held_copies(self._store):
+            if copy.volume == name and any(node.id in (copy.node_id, copy.hold.target_node_id) for node in nodes):
+                why = f"its copy on {node_name(self._store, copy.node_id)} is being moved or restored"
+                raise FailedPrecondition(f"cannot remove the volume {name}", why, "try again when that has finished")
+
+    async def _prepare_creation(self, call: VolumeCreateCall, nodes: Sequence[Node]) -> None:
+        copies = [copy_on(self._store, call.name, node.id) for node in nodes]
+        call.is_expected = any(copy is not None and copy.state == CURRENT for copy in copies)
+        is_diverged = any(copy is not None and known_state(copy) == DIVERGED for copy in copies)
+        if call.holds_data and is_diverged and has_usable_copy(self._store, call.name):
+            raise FailedPrecondition(
+                f"cannot create volume {call.name}",
+                "the copy on that node has diverged, and another one is current",
+                "to return to it, scale its users to 0, save the current copy with orch volume export, "
+                "remove that copy with orch volume rm --node, and repeat",
+            )
+        if None in copies:
+            require_room(self._store, call.name, f"cannot create volume {call.name}")
+        if call.options:
+            await self._record_options(call, nodes)
+            call.ClearField("options")
+
+    async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
+        has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
+        # The label must not take a team's volume out of the quota.
+        if not has_options and (ANONYMOUS_LABEL not in call.labels or current_call().caller.team):
+            write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
+            with translate_errors(f"cannot record volume {call.name}"):
+                await self._store.update(write, reason="create volume")
+
+    async def _record_removals(self, by_node: dict[str, list[str]]) -> None:
+        with translate_errors("cannot record the removal of a volume"):
+            for node_id, names in by_node.items():
+                for first in range(0, len(names), _REMOVALS_PER_WRITE):
+                    write = partial(forget, node_id=node_id, volumes=names[first : first + _REMOVALS_PER_WRITE])
+                    await self._store.update(write, reason="remove volume")
+            for name in sorted({name for names in by_node.values() for name in names}):
+                if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
+                    await self._store.update(partial(self._drop_records, name), reason="remove volume")
+
+    async def _record_options(self, call: VolumeCreateCall, nodes: Sequence[Node]) -> None:
+        what = f"cannot create volume {call.name}"
+        annotations = Annotations(name=call.name, labels=call.labels)
+        spec = VolumeSpec(annotations=annotations, driver=LOCAL, driver_options=call.options)
+        self._check(spec, nodes, what)
+        records = self._store.find(Volume, name=call.name)
+        if any(record.spec.driver_options == spec.driver_options for record in records):
+            return
+        # Mounting a file system would hide the data of an existing copy on any node.
+        if records or await self._may_exist(call.name, self._calls.ready_nodes()):
+            raise AlreadyExists(what, "it exists with other options", "use another name, or run orch volume rm first")
+
+        def write(transaction: Transaction) -> None:
+            team = owner_of_new(transaction, Volume, spec)
+            Allowance(transaction, team).check([spec], what)
+            transaction.create(Volume(id=self._ids.new(), spec=spec, team=team))
+
+        with translate_errors(what):
+            await self._store.update(write, reason="create volume")
+
+    def _check(self, spec: VolumeSpec, nodes: Sequence[Node], what: str) -> None:
+        options = spec.driver_options
+        if unknown := sorted(options.keys() - LOCAL_OPTIONS):
+            raise InvalidArgument(what, f"{unknown[0]!r} is not an option", "the local driver takes type, device and o")
+        if problem := next(iter(validation.volume(spec)), "") or options_problem(options):
+            raise InvalidArgument(what, problem)
+        required = tuple(privileges.required_to_mount(FileSystem.parse(options)))
+        for node in nodes:
+            if denied := privileges.first_denied(node.description.denied_privileges, required):
+                why = f"it needs {denied}, which node {node.description.hostname} does not allow"
+                raise PolicyRefusal(what, why, privileges.HOW_TO_LIFT)
+
+    def _mounted_patterns(self, *, with_rollbacks: bool = False) -> set[str]:
+        """Returns glob patterns for the volumes that services mount, whether or not they have tasks."""
+        services = self._store.all(Service)
+        specs = [service.spec for service in services]
+        specs += restorable_specs(services, self._store.all(Stack)) if with_rollbacks else ()
+        mounts = (mount for spec in specs for mount in spec.task.container.mounts)
+        return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
+
+    def _unused_records(self, name: str) -> list[Volume]:
+        records = [item for item in self._store.find(Volume, name=name) if not item.stack_id]
+        return [] if records and any(fnmatchcase(name, pattern) for pattern in self._mounted_patterns()) else records
+
+    def _drop_records(self, name: str, transaction: Transaction) -> None:
+        for record in self._unused_records(name):
+            if transaction.get(Volume, record.id) is not None:
+                transaction.delete(Volume, record.id)
+
+    async def _may_exist(self, name: str, nodes: Sequence[Node]) -> bool:
+        """Returns whether one of the nodes has a volume, or fails to respond."""
+        async for responses in self._calls.call_in_waves(nodes, NodeCall(volume_list=VolumeListCall(name=name))):
+            if any(
+                item.result.HasField("error") or any(volume.name == name for volume in item.result.volume_list.volumes)
+                for item in responses
+            ):
+                return True
+        return False
+
+
+def _would_prune(call: VolumePruneCall, name: str) -> bool:
+    """Returns whether a prune certainly covers a named volume. The labels that a filter tests are not on record."""
+    return call.all and not call.filter.ByteSize() and not any(fnmatchcase(name, pattern) for pattern in call.keep)

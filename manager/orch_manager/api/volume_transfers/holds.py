@@ -1,0 +1,205 @@
+"""Takes copies from their users for a move or an import, and gives them back whatever happens.
+
+Each user is stopped and replaced in the write that holds the copy. The replacement waits for the hold to end, so no
+restart policy, attempt or service version is involved, and nothing has to remember whom to start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from orch_manager.api.volume_transfers.planning import Plan, check_replaceable, check_users, users
+from orch_manager.clock import IdSource
+from orch_manager.errors import translate_errors
+from orch_manager.state import job_starts, task_states, volume_copies
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    DIVERGED,
+    REPLACED,
+    SUPERSEDED,
+    UNUSED,
+    copy_on,
+    held_copies,
+    node_name,
+)
+from orch_manager.store.schema import copy_of
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_standalone, slot_of
+from orch_model.services.revisions import has_fallback
+from orch_model.services.runs import carry_over
+from orch_model.services.stop_delay import has_polling_proxy
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
+from orch_rpc.errors import FailedPrecondition, OrchError
+from orch_support import loggers
+
+_log = loggers.get("volumes")
+_RETRY_S: Final = 1.0
+
+
+class Holds:
+    """The holds of the transfers that this process runs. Any other hold in the store has been abandoned."""
+
+    def __init__(self, store: Store, ids: IdSource) -> None:
+        self._store = store
+        self._ids = ids
+        self._active: set[str] = set()
+        self._ended = asyncio.Event()
+
+    async def release_abandoned(self) -> None:
+        """Releases the holds of earlier leaders, and of each transfer that fails. Runs while this manager leads."""
+        while True:
+            # A write of the last transfer whose outcome was unknown can still add a hold, so look once more.
+            timeout_s = 10 * _RETRY_S if self._ended.is_set() else None
+            self._ended.clear()
+            try:
+                if any(copy.hold.operation_id not in self._active for copy in held_copies(self._store)):
+                    with translate_errors("cannot release a volume"):
+                        await self._store.update(self._release, reason="release volumes")
+                    _log.info("volume.released")
+            except OrchError as error:
+                _log.warning("volume.release_failed", reason=error)
+                await asyncio.sleep(_RETRY_S)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._ended.wait()
+
+    def _release(self, transaction: Transaction) -> None:
+        for copy in held_copies(transaction):
+            if copy.hold.operation_id in self._active:
+                continue
+            if copy.hold.is_new and copy.state == UNUSED:
+                volume_copies.forget(transaction, copy.node_id, [copy.volume])
+            else:
+                volume_copies.release(transaction, copy.volume, copy.node_id, copy.hold.operation_id)
+
+    @contextmanager
+    def operation(self) -> Iterator[str]:
+        """Yields the ID of an operation whose holds last until its switch, or until the block ends."""
+        self._active.add(operation_id := self._ids.new())
+        try:
+            yield operation_id
+        finally:
+            self._active.remove(operation_id)
+            self._ended.set()
+
+    async def take(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
+        """Holds the copies and tells their users to stop. Returns each of those with the ID of its replacement.
+
+        Raises:
+            OrchError: another transfer holds a copy, or has changed it, or a user may not be stopped.
+        """
+        replaced: list[tuple[Task, str]] = []
+
+        def write(transaction: Transaction) -> None:
+            self._release(transaction)
+            check_users(transaction, plan)
+            for volume in plan.volumes:
+                copy = copy_on(transaction, volume, plan.source)
+                if _is_outdated(transaction, plan, volume):
+                    raise FailedPrecondition(plan.what, "its data is now on another node", "repeat the command")
+                hold = VolumeHold(operation_id=operation_id, is_new=copy is None or copy.hold.is_new)
+                hold.is_import = plan.is_import
+                hold.target_node_id = plan.target if plan.target != plan.source else ""
+                volume_copies.hold(transaction, volume, plan.source, hold)
+            live = list(filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target)))
+            new_ids = {task.id: self._ids.new() for task in live}
+            replaced[:] = [(task, self._replace(transaction, task, plan, new_ids)) for task in live]
+
+        await self._write(plan, write)
+        return replaced
+
+    def _replace(self, transaction: Transaction, task: Task, plan: Plan, new_ids: dict[str, str]) -> str:
+        stopped, target = copy_of(task), node_name(transaction, plan.target)
+        stopped.desired_state = task_states.SHUTDOWN
+        task_states.set_message(stopped, f"volume {', '.join(plan.volumes)} is being written to {target}")
+        service = transaction.get(Service, task.service_id)
+        if service and task_states.is_serving(task) and has_polling_proxy(service.spec.annotations.labels):
+            serving = filter(task_states.is_serving, transaction.find(Task, service_id=service.id))
+            stopped.awaits_proxy = any(other.node_id not in (plan.source, plan.target) for other in serving)
+        transaction.update(stopped)
+        if service is None:
+            return ""
+        # The same version runs again, even if an update is paused halfway.
+        version = copy_of(service)
+        version.spec_version = task.spec_version
+        version.spec.task.CopyFrom(task.spec)
+        is_stable_task = (
+            has_fallback(service) and task.spec_version == service.previous.spec_version != service.spec_version
+        )
+        if not is_stable_task:
+            version.spec.task.placement.CopyFrom(service.spec.task.placement)
+        new = task_states.new_task(version, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
+        new.partner_task_id = new_ids.get(task.partner_task_id, task.partner_task_id)
+        if is_standalone(new):
+            task_states.pin_to_files(new, [task])
+            carry_over(task, new, is_restart=False)
+        new.desired_state = task_states.READY
+        new.is_provisional = job_starts.has_limited_attempts(new)
+        new.expected_volumes.update(dict.fromkeys(plan.volumes, 0))  # even with `x-orch.volume: any`
+        transaction.create(new)
+        return new.id
+
+    async def prepare_switch(self, plan: Plan, operation_id: str) -> None:
+        """Records what the target's copies will be if the node replaces them and the switch never follows.
+
+        Raises:
+            OrchError: the hold has been lost, or a copy on the target must be kept.
+        """
+
+        def write(transaction: Transaction) -> None:
+            _require_hold(transaction, plan, operation_id)
+            check_replaceable(transaction, plan)
+            for volume in plan.volumes:
+                volume_copies.record_created(transaction, volume, plan.target, holds_data=plan.source == plan.target)
+                copy = copy_on(transaction, volume, plan.target)
+                if plan.source != plan.target and copy and not (copy.state == CURRENT and copy.replicas):
+                    edited = transaction.edit(VolumeCopy, copy.id)
+                    edited.state = DIVERGED if copy.state == CURRENT else SUPERSEDED  # it may keep its own data
+                    edited.ClearField("replicas")
+                    transaction.update(edited)
+
+        await self._write(plan, write)
+
+    async def switch(self, plan: Plan, operation_id: str, *, is_source_empty: bool = False) -> None:
+        """Makes the target's copies current and ends the holds, in one write.
+
+        An import leaves the source's copy diverged, unless it is known to be empty.
+
+        Raises:
+            OrchError: the hold has been lost, or the outcome is unknown.
+        """
+        is_contained = is_source_empty or not plan.is_import
+
+        def write(transaction: Transaction) -> None:
+            _require_hold(transaction, plan, operation_id)
+            for volume in plan.volumes:
+                volume_copies.record_restored(
+                    transaction, volume, plan.target, replaces=[plan.source], is_contained=is_contained
+                )
+
+        await self._write(plan, write)
+
+    async def _write(self, plan: Plan, write: Callable[[Transaction], None]) -> None:
+        with translate_errors(plan.what):
+            await self._store.update(write, reason="transfer volume")
+
+
+def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:
+    """Returns whether another node has got the data since a plan was made, for example during an upload."""
+    states = {copy.node_id: copy.state for copy in volume_copies.copies_of(transaction, volume)}
+    if plan.source != plan.target:
+        return states.get(plan.source) in REPLACED
+    return states.get(plan.source) != CURRENT and CURRENT in states.values()
+
+
+def _require_hold(transaction: Transaction, plan: Plan, operation_id: str) -> None:
+    copies = [copy_on(transaction, volume, plan.source) for volume in plan.volumes]
+    if not all(copy and copy.hold.operation_id == operation_id for copy in copies):
+        raise FailedPrecondition(plan.what, "the leader has changed, or the volume was removed", "repeat the command")
+    if transaction.get(Node, plan.target) is None:
+        raise FailedPrecondition(plan.what, "the target node has been removed", "choose another node")

@@ -1,0 +1,88 @@
+"""Serves `Control.Watch`: a snapshot of the objects, an end marker, then every change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import itemgetter
+from typing import Final
+
+from orch_manager.api.listing import view_of
+from orch_manager.api.threads import in_thread
+from orch_manager.authorization.ownership import is_visible, visible_matches
+from orch_manager.state.queries import candidates, kind_of
+from orch_manager.state.task_states import node_is_up
+from orch_manager.store.changes import Action
+from orch_manager.store.schema import API_KINDS, Kind, StoreObject
+from orch_manager.store.store import Store
+from orch_manager.store.watch import Resync
+from orch_proto.control_pb2 import WatchAction, WatchEvent, WatchRequest
+from orch_proto.objects_pb2 import Node
+from orch_rpc.batching import by_size
+from orch_rpc.errors import Unavailable
+
+#: Each is about a hundred tasks, which hold up the event loop for a few milliseconds.
+_BATCH_BYTES: Final = 32 * 1024
+_BATCH_EVENTS: Final = 100
+_ACTIONS: Final = {
+    Action.CREATED: WatchAction.WATCH_ACTION_CREATED,
+    Action.UPDATED: WatchAction.WATCH_ACTION_UPDATED,
+    Action.DELETED: WatchAction.WATCH_ACTION_REMOVED,
+}
+
+
+async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent]:
+    """Streams events until the client disconnects. The caller must pass a read barrier first.
+
+    Raises:
+        Unavailable: the client reads too slowly, or the manager is stopping.
+    """
+    kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or API_KINDS
+    is_selected = visible_matches(store, request.filters)
+
+    def matches(item: StoreObject) -> bool:
+        return not node_is_up(item) if request.down_nodes and isinstance(item, Node) else is_selected(item)
+
+    def snapshot() -> tuple[int, list[StoreObject]]:
+        return store.index, [
+            item
+            for kind in kinds
+            for item in candidates(store, kind, () if request.down_nodes and kind is Node else request.filters)
+            if matches(item)
+        ]
+
+    def messages(action: WatchAction.ValueType, items: Iterable[tuple[int, StoreObject]]) -> Iterator[WatchEvent]:
+        views = ((index, view_of(item, brief=request.brief)) for index, item in items)
+        if request.batched:
+            for batch in by_size(views, lambda pair: pair[1].ByteSize(), _BATCH_BYTES):
+                yield WatchEvent(action=action, objects=[view for _, view in batch], index=batch[-1][0])
+        else:
+            yield from (WatchEvent(action=action, object=view, index=index) for index, view in views)
+
+    with store.watch(*kinds) as events:
+        start, selected = await in_thread(store, snapshot)
+        for message in messages(WatchAction.WATCH_ACTION_SNAPSHOT, ((start, item) for item in selected)):
+            yield message
+        selected.clear()  # the watch may outlive these versions by days
+        yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT_END, index=start)
+        async for first in events:
+            changes = []
+            for event in (first, *events.drain(_BATCH_EVENTS)):
+                if isinstance(event, Resync):
+                    raise Unavailable(
+                        "the watch was interrupted", "the changes were not read fast enough", "start a new watch"
+                    )
+                # Also match the old version, because the object's stack may have been deleted.
+                versions = [item for item in (event.new, event.old) if item is not None]
+                if event.index <= start or not any(map(matches, versions)):
+                    continue
+                if is_visible(store, versions[0]):
+                    changes.append((_ACTIONS[event.action], (event.index, versions[0])))
+                else:  # It has gone to another owner.
+                    changes.append((WatchAction.WATCH_ACTION_REMOVED, (event.index, versions[-1])))
+            for action, group in groupby(changes, key=itemgetter(0)):
+                for message in messages(action, map(itemgetter(1), group)):
+                    yield message
+            await asyncio.sleep(0)
+    raise Unavailable("the watch was interrupted", "the manager is stopping", "start a new watch")

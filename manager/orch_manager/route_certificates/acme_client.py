@@ -1,0 +1,213 @@
+"""The process that serves one `Order`. It reads it from standard input and prints the `Outcome`, both as JSON."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import re
+import secrets
+import sys
+import tempfile
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import asdict
+from email.utils import parsedate_to_datetime
+from typing import Any, Final
+
+import requests
+from acme import challenges, client, crypto_util, errors, messages
+from josepy.jwa import ES256
+from josepy.jwk import JWK
+
+from orch_manager.children import network_reason, prepare_child
+from orch_manager.route_certificates.orders import Order, Outcome, thumbprint_of
+from orch_manager.state.own_certificates import read_own_certificate
+from orch_proto import defaults
+from orch_rpc.certificates import new_key
+
+_NONCE_ATTEMPTS: Final = 5
+_ANSWER_TIMEOUT_S: Final = 15
+_POLL_S: Final = 0.2
+_TRIALS_AT_ONCE: Final = 32
+_TEXT_LENGTH: Final = 300
+_POINT: Final = f"point the name at a node and open port {defaults.HTTP_PORT}"
+#: By the type of the CA's error (RFC 8555, section 6.7). The CA's own text is the `detail`.
+_PROBLEMS: Final = {
+    "connection": "the CA could not connect to {address}; " + _POINT + " (the CA says: {detail})",
+    "dns": "the CA could not resolve the name; " + _POINT + " (the CA says: {detail})",
+    "unauthorized": "another server answered the CA at {address}; " + _POINT + " (the CA says: {detail})",
+    "caa": "the domain's CAA records do not allow this CA; add one for it (the CA says: {detail})",
+    "rateLimited": "the CA limits the rate: {detail}",
+    "rejectedIdentifier": "the CA rejects the name; use one in .internal, or your own certificate ({detail})",
+    "invalidContact": "the CA rejects the email address; change it with orch cluster update --acme-email ({detail})",
+}
+
+
+class _NotReadyError(Exception):
+    """No node answers challenges."""
+
+
+class _Network(client.ClientNetwork):
+    """Survives several bad nonces in a row, and notes how long the CA asks its clients to stay away."""
+
+    retry_after_ms = 0
+
+    def post(self, *args: Any, **kwargs: Any) -> requests.Response:
+        for _ in range(_NONCE_ATTEMPTS):
+            try:
+                return super().post(*args, **kwargs)
+            except messages.Error as error:
+                if error.code != "badNonce":
+                    raise
+        return super().post(*args, **kwargs)
+
+    def note(self, response: requests.Response, **_options: Any) -> None:
+        if not response.ok and (text := response.headers.get("Retry-After")):
+            with suppress(ValueError):  # the library misreads dates outside UTC
+                seconds = int(text) if text.isdigit() else parsedate_to_datetime(text).timestamp() - time.time()
+                self.retry_after_ms = round(seconds * 1000)
+
+
+def _plain(text: object) -> str:
+    """Returns a foreign text as one short line of printable ASCII."""
+    return " ".join(re.sub(r"[^ -~]", " ", str(text)).split())[:_TEXT_LENGTH]
+
+
+def _wait_for_nodes(order: Order, thumbprint: str) -> None:
+    """Asks each node what the CA will ask. A firewall may hide nodes from the leader, so silence only delays."""
+    deadline_s, token = time.monotonic() + order.wait_ms / 1000, secrets.token_urlsafe(32)
+    expected = f"{token}.{thumbprint}".encode()
+    answered = threading.Event()
+
+    waiting = deque(order.nodes)
+
+    def ask(session: requests.Session, node: str) -> bool:
+        url, headers = f"http://{node}/.well-known/acme-challenge/{token}", {"Host": order.host}
+        with (
+            suppress(OSError),
+            session.get(url, headers=headers, timeout=2, stream=True, allow_redirects=False) as response,
+        ):
+            return next(response.iter_content(len(expected)), b"") == expected
+        return False
+
+    def ask_in_turn() -> None:
+        with requests.Session() as session, suppress(IndexError):  # no node is left
+            session.trust_env = False  # no proxy
+            while time.monotonic() < deadline_s:
+                if ask(session, node := waiting.popleft()):
+                    answered.set()
+                else:
+                    waiting.append(node)
+                    time.sleep(_POLL_S)
+
+    # No timeout of Requests ends an answer that keeps dripping, so such a thread is left behind.
+    threads = [threading.Thread(target=ask_in_turn, daemon=True) for _ in order.nodes[:_TRIALS_AT_ONCE]]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0, deadline_s - time.monotonic()))
+    if order.needs_node and not answered.is_set():
+        raise _NotReadyError
+
+
+def _sign_in(acme: client.ClientV2, email: str) -> None:
+    """Creates or finds the account, and keeps its address up to date."""
+    wanted = messages.NewRegistration.from_data(email=email or None, terms_of_service_agreed=True)
+    try:
+        acme.new_account(wanted)
+    except errors.ConflictError as known:
+        account = messages.RegistrationResource(uri=known.location, body=messages.Registration())
+        if (account := acme.query_registration(account)).body.contact != wanted.contact:
+            acme.update_registration(account, messages.Registration(contact=wanted.contact))
+
+
+def _issue(acme: client.ClientV2, account: JWK, order: Order, outcome: Outcome) -> None:
+    key_pem = new_key()
+    opened = acme.new_order(crypto_util.make_csr(key_pem, [order.host]))
+    outcome.is_opened = True
+    limit = dt.timedelta(milliseconds=defaults.ACME_ORDER_TIMEOUT_MS * 2 / 3)
+    deadline = dt.datetime.now() + limit  # noqa: DTZ005 - the library uses local time
+    for authorization in opened.authorizations:
+        if authorization.body.status == messages.STATUS_PENDING:  # the CA may reuse a recent one
+            offered = [each for each in authorization.body.challenges if isinstance(each.chall, challenges.HTTP01)]
+            if not offered:
+                raise errors.Error("it offers no HTTP-01 challenge")
+            outcome.is_unvalidated = True
+            if offered[0].status == messages.STATUS_PENDING:  # otherwise the former leader has answered it
+                acme.answer_challenge(offered[0], offered[0].response(account))
+    validated = acme.poll_authorizations(opened, deadline)
+    outcome.is_unvalidated = False
+    chain = acme.finalize_order(validated, deadline).fullchain_pem
+    try:
+        outcome.pem = read_own_certificate(chain.encode() + b"\n" + key_pem, order.host).pem.decode()
+    except ValueError as error:
+        raise errors.Error(f"its answer {error}") from error
+
+
+def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> None:
+    if not order.check_pem:
+        _wait_for_nodes(order, thumbprint_of(order.account_key_pem.encode()))
+    acme = client.ClientV2(client.ClientV2.get_directory(order.directory, network), network)
+    if order.check_pem:
+        suggested, next_check = acme.renewal_time(order.check_pem.encode())
+        outcome.suggested_unix_ms = round(suggested.timestamp() * 1000) if suggested else 0
+        outcome.retry_after_ms = round((next_check.timestamp() - time.time()) * 1000)
+    try:
+        _sign_in(acme, order.email)
+    except messages.Error as error:
+        outcome.is_account_closed = error.code == "unauthorized"
+        raise
+    if not order.check_pem:
+        outcome.terms_url = _plain(acme.directory.meta.terms_of_service or "")
+        _issue(acme, account, order, outcome)
+
+
+def _reason(error: Exception, order: Order) -> str:
+    if isinstance(error, _NotReadyError):
+        return f"no node answers on port {defaults.HTTP_PORT}; see orch doctor"
+    problem = error.error if isinstance(error, errors.IssuanceError) else error
+    if isinstance(error, errors.ValidationError):
+        problem = next(each.error for each in error.failed_authzrs[0].body.challenges if each.error)
+    if isinstance(problem, messages.Error):
+        detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
+        found = re.search(r"(\d+\.){3}\d+", detail)
+        address = f"{found[0] if found else order.host}:{defaults.HTTP_PORT}"
+        if found := re.search(r"(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}(?=\]|: )", detail):
+            address = f"[{found[0]}]:{defaults.HTTP_PORT} (the name's AAAA record)"
+        code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
+        text = _PROBLEMS.get(code) if code != "unauthorized" or problem is not error else None  # not the account's
+        return (text or "the CA refused: {detail}").format(address=address, detail=detail)
+    if isinstance(error, errors.TimeoutError):
+        return "the CA did not finish the order in time"
+    if isinstance(error, errors.ClientError) and error.args and isinstance(error.args[0], requests.Response):
+        return f"the CA at {order.directory} answered with HTTP {error.args[0].status_code}"
+    if isinstance(error, OSError) and (reason := network_reason(error)):
+        is_tls = isinstance(error, requests.exceptions.SSLError)
+        advice = "check --acme-ca" if is_tls else "check the managers' network and --acme-directory"
+        return f"cannot reach the CA at {order.directory}: {reason}; {advice} of orch cluster update"
+    return f"the CA at {order.directory} gave an unusable answer: {_plain(error) or type(error).__name__}"
+
+
+def main() -> None:
+    """Serves one order."""
+    prepare_child(defaults.ACME_ORDER_TIMEOUT_MS, client)
+    order, outcome = Order(**json.load(sys.stdin)), Outcome()
+    account = JWK.load(order.account_key_pem.encode())
+    roots: Any = True
+    if order.ca_pem:  # Requests wants a path
+        file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - open until the process exits
+        file.write(order.ca_pem.encode())
+        roots = f"/proc/self/fd/{file.fileno()}"
+    network = _Network(account, alg=ES256, verify_ssl=roots, user_agent="orch", timeout=_ANSWER_TIMEOUT_S)
+    network.session.hooks["response"].append(network.note)
+    try:
+        _serve(order, network, account, outcome)
+    except Exception as error:  # the library passes on whatever a malformed answer causes
+        outcome.error, outcome.retry_after_ms = _reason(error, order), network.retry_after_ms
+    json.dump(asdict(outcome), sys.stdout)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,197 @@
+"""Decides which certificate a host is served with, and when to order one. It edits records that the caller stores."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from cryptography import x509
+from cryptography.x509.oid import NameOID
+
+from orch_manager.route_certificates.orders import Outcome
+from orch_manager.state.own_certificates import read_own_certificate
+from orch_proto import defaults
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME as ACME
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL as LOCAL
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_SECRET as SECRET
+from orch_proto.objects_pb2 import AcmeRecord, CertificateStatus, HostCertificate, Secret
+
+HOUR_MS: Final = 3_600_000
+#: An order is recorded when it starts, and its validation may fail at its end.
+_VALIDATION_WINDOW_MS: Final = HOUR_MS + defaults.ACME_ORDER_TIMEOUT_MS
+NEW_ORDERS_WINDOW_MS: Final = 3 * HOUR_MS
+#: The least time between two orders. A new leader repeats an unfinished order after it.
+_SPACING_MS: Final = 5000
+_LONGEST_HOLD_MS: Final = 7 * 24 * HOUR_MS
+_CHECK_MS: Final = 6 * HOUR_MS
+
+
+class Wanted(NamedTuple):
+    """What the routes and the cluster's settings ask for a host."""
+
+    secret: Secret | None = None
+    #: Where to order, or empty if the host is not ordered for.
+    directory: str = ""
+    #: See `AcmeRecord.settings`.
+    settings: bytes = b""
+    #: Whose limit a new order counts against: a team, or the first word of a name.
+    owner: str = ""
+    #: When the owner started its recent new orders, oldest first.
+    owner_orders: Sequence[int] = ()
+
+
+def describe(pem: bytes) -> CertificateStatus:
+    """Returns the issuer and validity of a chain's first certificate, or zeros if there is no chain."""
+    if not pem:
+        return CertificateStatus()
+    leaf = x509.load_pem_x509_certificate(pem)
+    organisation, name = (
+        "".join(str(each.value) for each in leaf.issuer.get_attributes_for_oid(kind)[:1])
+        for kind in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME)
+    )
+    issuer = name if organisation in name or name.startswith("orch ") else f"{organisation} {name}"
+    return CertificateStatus(
+        issuer="".join(filter(str.isprintable, issuer.strip()[:100])),
+        not_before_unix_ms=int(leaf.not_valid_before_utc.timestamp()) * 1000,
+        not_after_unix_ms=int(leaf.not_valid_after_utc.timestamp()) * 1000,
+    )
+
+
+def _renewal_ms(status: CertificateStatus) -> int:
+    return status.not_after_unix_ms - (status.not_after_unix_ms - status.not_before_unix_ms) // 3
+
+
+def is_renewal(record: AcmeRecord, directory: str) -> bool:
+    """Returns whether the host has an unexpired certificate from a directory, given that `settle` has run."""
+    return bool(record.pem) and record.directory == directory
+
+
+def settle(item: HostCertificate, wanted: Wanted, local_ca: str, sign: Callable[[], bytes], now_ms: int) -> None:
+    """Gives a host the best certificate that is at hand, and its status.
+
+    Args:
+        item: the host's record.
+        wanted: what the host should have.
+        local_ca: the name of the local CA's root.
+        sign: returns a new certificate and key from the local CA.
+        now_ms: the time.
+    """
+    record, error = item.acme, ""
+    _forget_the_past(record, now_ms)
+    if wanted.directory and record.settings != wanted.settings:
+        record.settings, record.error, record.failures = wanted.settings, "", 0
+        record.retry_unix_ms = record.hold_unix_ms = record.check_unix_ms = 0
+    if wanted.secret is not None and item.secret_id != wanted.secret.id:
+        try:
+            item.pem, item.secret_id = read_own_certificate(wanted.secret.spec.data, item.id).pem, wanted.secret.id
+        except ValueError as problem:
+            error = f"secret {wanted.secret.spec.annotations.name} {problem}"
+    if wanted.secret is not None and not error:
+        source = SECRET
+    elif wanted.directory and record.pem:  # one from another directory is still better than the local CA's
+        source, item.pem, item.secret_id = ACME, record.pem, ""
+    else:
+        old = item.status
+        if old.source != LOCAL or old.issuer != local_ca or not old.not_before_unix_ms <= now_ms < _renewal_ms(old):
+            item.pem = sign()
+        source, item.secret_id = LOCAL, ""
+    status = describe(item.pem)
+    status.host, status.source, status.error = item.id, source, error
+    status.is_provisional = bool(error or (wanted.directory and not is_renewal(record, wanted.directory)))
+    status.next_attempt_unix_ms = _renewal_ms(status) if source == LOCAL else 0
+    if wanted.directory:
+        _plan_order(item, status, wanted, now_ms)
+    item.status.CopyFrom(status)
+
+
+def _forget_the_past(record: AcmeRecord, now_ms: int) -> None:
+    if record.pem and describe(record.pem).not_after_unix_ms <= now_ms:
+        record.pem, record.suggested_unix_ms = b"", 0
+    for times in (record.failed_unix_ms, record.unfinished_unix_ms):  # `min` undoes a step of the clock
+        if (recent := [min(each, now_ms) for each in times if now_ms - each < _VALIDATION_WINDOW_MS]) != times:
+            times[:] = recent
+    if max(record.retry_unix_ms, record.hold_unix_ms) > now_ms + _LONGEST_HOLD_MS:  # the clock was ahead
+        record.retry_unix_ms = record.hold_unix_ms = 0
+
+
+def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted, now_ms: int) -> None:
+    record, limit = item.acme, ""
+    earliest_ms = [record.retry_unix_ms, record.hold_unix_ms, min(item.meta.created_at_unix_ms or now_ms, now_ms)]
+    if len(used := sorted([*record.failed_unix_ms, *record.unfinished_unix_ms])) >= defaults.ACME_FAILED_VALIDATIONS:
+        earliest_ms.append(used[-defaults.ACME_FAILED_VALIDATIONS] + _VALIDATION_WINDOW_MS)
+        limit = f"{len(used)} orders have failed or were interrupted within an hour"
+    recent = [each for each in wanted.owner_orders if now_ms - each < NEW_ORDERS_WINDOW_MS]
+    if is_renewal(record, wanted.directory):
+        earliest_ms.append(min(_renewal_ms(status), record.suggested_unix_ms or status.not_after_unix_ms))
+    elif len(recent) >= defaults.ACME_NEW_ORDERS:
+        earliest_ms.append(recent[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
+        limit = f"this stack and those named like it have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
+    may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + defaults.ACME_ORDER_TIMEOUT_MS
+    status.error, status.failures = record.error or ("" if may_be_running else limit), record.failures
+    status.next_attempt_unix_ms = max(earliest_ms)
+    status.terms_url, status.terms_unix_ms = record.terms_url, record.terms_unix_ms
+
+
+def due_ms(item: HostCertificate, wanted: Wanted, now_ms: int) -> int | None:
+    """Returns when time alone next changes what `settle` decides."""
+    record, status = item.acme, item.status
+    times = [describe(record.pem).not_after_unix_ms, status.next_attempt_unix_ms]
+    times += [_renewal_ms(status) if status.source == LOCAL else 0, record.check_unix_ms if wanted.directory else 0]
+    times += [each + defaults.ACME_ORDER_TIMEOUT_MS for each in record.unfinished_unix_ms]
+    return min((each for each in times if each > now_ms), default=None)
+
+
+def shelve(item: HostCertificate, now_ms: int, *, has_room: bool) -> None:
+    """Reduces a host without routes to its limits and, if there is room, its ACME certificate."""
+    _forget_the_past(item.acme, now_ms)
+    item.pem = item.acme.pem = item.acme.pem if has_room else b""
+    item.secret_id = item.acme.terms_url = ""
+    item.ClearField("status")
+
+
+def kept_until_ms(record: AcmeRecord) -> int:
+    """Returns until when the record of a host without routes matters."""
+    limits_ms = [each + _VALIDATION_WINDOW_MS for each in (*record.failed_unix_ms, *record.unfinished_unix_ms)]
+    return max(describe(record.pem).not_after_unix_ms, record.hold_unix_ms, *limits_ms)
+
+
+def begin(record: AcmeRecord, now_ms: int) -> None:
+    """Records an order before it starts, so that it counts even if the leader dies."""
+    record.unfinished_unix_ms.append(now_ms)
+    record.hold_unix_ms, record.terms_url = now_ms + _SPACING_MS, ""
+
+
+def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) -> None:
+    """Records the outcome of the last order."""
+    issued, error = describe(outcome.pem.encode()), outcome.error
+    if not error and issued.not_after_unix_ms > now_ms:
+        del record.unfinished_unix_ms[:]  # the host validates, so interrupted orders did not fail to
+        record.pem, record.directory, record.error, record.failures = outcome.pem.encode(), directory, "", 0
+        record.suggested_unix_ms, record.check_unix_ms = 0, now_ms + _CHECK_MS
+        record.retry_unix_ms = now_ms + min(HOUR_MS, (issued.not_after_unix_ms - now_ms) // 2)  # never in a loop
+        return
+    del record.unfinished_unix_ms[-1:]
+    if outcome.is_unvalidated or not error:
+        record.failed_unix_ms.append(now_ms)
+    first_ms = defaults.ACME_VALIDATION_RETRY_MS if outcome.is_opened else defaults.ACME_RETRY_MS
+    delay_ms = min(first_ms << min(record.failures, 8), defaults.ACME_LONGEST_RETRY_MS)
+    if record.pem:  # try a few more times before it expires
+        delay_ms = min(delay_ms, (describe(record.pem).not_after_unix_ms - now_ms) // 3)
+    record.error = error or "the CA's certificate has already expired; check the managers' clocks"
+    record.failures, record.retry_unix_ms = record.failures + 1, now_ms + delay_ms
+    record.hold_unix_ms = max(record.hold_unix_ms, now_ms + min(outcome.retry_after_ms, _LONGEST_HOLD_MS))
+
+
+def finish_check(record: AcmeRecord, outcome: Outcome, now_ms: int) -> None:
+    """Records when the CA wants the certificate renewed (RFC 9773, section 4.3)."""
+    record.suggested_unix_ms = outcome.suggested_unix_ms or record.suggested_unix_ms
+    record.check_unix_ms = now_ms + min(max(outcome.retry_after_ms or _CHECK_MS, HOUR_MS), 24 * HOUR_MS)
+
+
+def retry(record: AcmeRecord, now_ms: int) -> None:
+    """Ends the back-off. If an order can follow at once, the error goes too, so that a deploy waits for the result."""
+    record.retry_unix_ms = 0
+    _forget_the_past(record, now_ms)
+    is_allowed = len(record.failed_unix_ms) + len(record.unfinished_unix_ms) < defaults.ACME_FAILED_VALIDATIONS
+    if is_allowed and record.hold_unix_ms <= now_ms + _SPACING_MS:
+        record.error = ""

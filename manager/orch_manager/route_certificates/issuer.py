@@ -1,0 +1,392 @@
+"""The leader service that keeps a certificate for every routed host, and reports it in the host's services."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from orch_consensus.errors import ProposalError
+from orch_manager.clock import Clock
+from orch_manager.observability.metrics import ManagerMetrics
+from orch_manager.route_certificates import decisions
+from orch_manager.route_certificates.decisions import Wanted
+from orch_manager.route_certificates.orders import Order, Outcome, run_order, thumbprint_of
+from orch_manager.state.queries import name_of
+from orch_manager.state.routes import ingress_config, ingress_nodes
+from orch_manager.store.changes import Event
+from orch_manager.store.errors import StoreBusy, StoreError
+from orch_manager.store.schema import StoreObject, copy_of
+from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_manager.store.watch import Resync, Watch
+from orch_model.access.teams import first_word
+from orch_model.cluster_settings import ACME_OFF
+from orch_model.ingress.entrances import held_routes
+from orch_model.ingress.listing import certificate_ids
+from orch_model.ingress.syntax import is_local_host, is_wildcard
+from orch_proto import defaults
+from orch_proto.objects_pb2 import (
+    NODE_STATE_DOWN,
+    AcmeRecord,
+    CertificateStatus,
+    Cluster,
+    HostCertificate,
+    IssuerKeys,
+    NewOrder,
+    Secret,
+    Service,
+)
+from orch_rpc.addresses import Address
+from orch_rpc.certificates import Authority, new_authority, new_key, new_request
+from orch_support import loggers
+from orch_support.cancellation import TaskGroup
+
+_log = loggers.get("certificates")
+#: The ID of the only `IssuerKeys` object.
+KEYS_ID: Final = "issuer-keys"
+_HOSTS_PER_WRITE: Final = 32
+_RETRY_MS: Final = 1000
+_FAULT_RETRY_MS: Final = 60_000
+#: Limits how long a step of the clock goes unnoticed.
+_LONGEST_WAIT_S: Final = 30.0
+#: Changes a host's record and the keys before the host is settled. It gets the time of the transaction.
+_Edit = Callable[[AcmeRecord, IssuerKeys, int], None]
+
+
+class Issuer:
+    """Obtains and renews certificates while this manager leads. It visits only hosts that have changed or are due.
+
+    Args:
+        store: the cluster state.
+        metrics: counts the orders.
+        clock: the time source.
+        directory: the ACME directory of a cluster that names none.
+    """
+
+    def __init__(self, store: Store, metrics: ManagerMetrics, clock: Clock, directory: str) -> None:
+        self._store, self._metrics, self._clock, self._directory = store, metrics, clock, directory
+        self.run_order = run_order
+        #: When to visit each host next.
+        self._due: dict[str, int] = {}
+        #: The hosts that wait for a process, in order, and those that have one. Each has its owner.
+        self._waiting: dict[str, str] = {}
+        self._running: dict[str, str] = {}
+        self._wake = asyncio.Event()
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        self._waiting, self._running = {}, {}
+        with self._store.watch(Service, Cluster) as watch:
+            self._visit_all()
+            async with TaskGroup() as group:
+                group.create_task(self._follow(watch))
+                while True:
+                    self._wake.clear()
+                    now_ms = self._clock.unix_ms()
+                    if hosts := list(
+                        islice((host for host, ms in self._due.items() if ms <= now_ms), _HOSTS_PER_WRITE)
+                    ):
+                        await self._visit(hosts)
+                    while self._waiting and len(self._running) < defaults.ACME_ORDERS_AT_ONCE:
+                        host = min(self._waiting, key=self._urgency)
+                        self._running[host] = self._waiting.pop(host)
+                        group.create_task(self._work(host))
+                    wait_s = min((min(self._due.values()) - now_ms) / 1000, _LONGEST_WAIT_S) if self._due else None
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(0 if hosts else wait_s):
+                            await self._wake.wait()
+
+    async def retry(self, services: Iterable[Service]) -> bool:
+        """Repeats the failed orders of services that a user has deployed. Returns whether there were any."""
+        routed = {route.host for service in services for route in held_routes(service)}
+        if hosts := [host for host in sorted(routed) if self._record(host).error]:
+            with suppress(StoreError, ProposalError):  # the deploy has succeeded, and shows the old error
+                await self._write(hosts, lambda record, _keys, now_ms: decisions.retry(record, now_ms))
+            self._mark(hosts)
+        return bool(hosts)
+
+    # ---- visits --------------------------------------------------------------------------------------
+
+    def _mark(self, hosts: Iterable[str], due_ms: int = 0) -> None:
+        for host in hosts:
+            self._due[host] = min(due_ms, self._due.get(host, due_ms))
+            self._wake.set()
+
+    def _visit_all(self) -> None:
+        self._mark(item.id for item in self._store.all(HostCertificate))
+        for service in self._store.all(Service):
+            self._mark_service(service)
+
+    def _mark_service(self, service: Service) -> None:
+        self._mark(sorted({each.host for some in (held_routes(service), service.certificates) for each in some}))
+
+    async def _follow(self, watch: Watch) -> None:
+        async for event in watch:
+            if isinstance(event, Resync) or _changes_settings(event):
+                self._visit_all()
+            elif event.kind is Service and _routing(event.old) != _routing(event.new):
+                for service in (event.old, event.new):
+                    if isinstance(service, Service):
+                        self._mark_service(service)
+
+    async def _visit(self, hosts: list[str]) -> None:
+        for host in hosts:
+            self._due.pop(host, None)
+        try:
+            now_ms = await self._write(hosts)
+        except Exception as error:
+            if isinstance(error, StoreBusy | ProposalError):
+                _log.debug("certificates.save_failed", reason=error)
+                await asyncio.sleep(_RETRY_MS / 1000)
+                self._mark(hosts)
+            elif len(hosts) > 1:  # one host must not hold up the others
+                for host in hosts:
+                    await self._visit([host])
+            else:
+                _log.exception("certificates.host_failed", error, host=hosts[0])
+                self._mark(hosts, self._clock.unix_ms() + _FAULT_RETRY_MS)
+            return
+        for host in hosts:
+            if (item := self._store.get(HostCertificate, host)) is None:
+                continue
+            if (wanted := self._wanted(self._store, host, _keys(self._store))) is None:
+                self._mark([host], max(decisions.kept_until_ms(item.acme), now_ms + _FAULT_RETRY_MS))
+                continue
+            if (due_ms := decisions.due_ms(item, wanted, now_ms)) is not None:
+                self._mark([host], due_ms)
+            if host not in self._running and any(_due_work(item, wanted, now_ms)):
+                self._waiting[host] = wanted.owner
+
+    def _wanted(self, reader: StoreReader, host: str, keys: IssuerKeys) -> Wanted | None:
+        """Returns None for a host without routes."""
+        services = [service for service in reader.find(Service, host=host) if not service.pending_delete]
+        if not services:
+            return None
+        secret = reader.get(Secret, _certificate_id(services, host))
+        config = ingress_config(reader)
+        directory = config.acme_directory or self._directory
+        if secret is not None or directory == ACME_OFF or is_local_host(host) or is_wildcard(host):
+            return Wanted(secret)
+        settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem).digest()
+        owner = min(service.team or first_word(name_of(service)) for service in services)
+        orders = sorted(each.started_unix_ms for each in keys.new_orders if each.owner == owner)
+        return Wanted(None, directory, settings, owner, orders)
+
+    async def _write(self, hosts: Collection[str], edit: _Edit | None = None) -> int:
+        """Settles hosts, and copies their statuses to their services in the same transaction. Returns its time."""
+
+        def write(transaction: Transaction) -> int:
+            keys, cluster = copy_of(_keys(transaction)), copy_of(transaction.all(Cluster)[0])
+            for host in hosts:
+                self._settle(transaction, host, keys, cluster, edit)
+            if keys.local_ca_key_pem:
+                _put(transaction, keys)
+                _put(transaction, cluster)
+            found = (transaction.find(Service, **{index: host}) for host in hosts for index in ("host", "certificate"))
+            for service_id in sorted({service.id for services in found for service in services}):
+                _report(transaction, service_id)
+            return transaction.now_unix_ms
+
+        return await self._store.update(write, reason="certificates", in_thread=True)
+
+    def _settle(
+        self, transaction: Transaction, host: str, keys: IssuerKeys, cluster: Cluster, edit: _Edit | None
+    ) -> None:
+        stored, now_ms = transaction.get(HostCertificate, host), transaction.now_unix_ms
+        item = copy_of(stored or HostCertificate(id=host))
+        if edit is not None and stored is not None:
+            edit(item.acme, keys, now_ms)
+        if (wanted := self._wanted(transaction, host, keys)) is not None:
+            _create_keys(keys, cluster, now_ms)
+            sign = partial(_sign, Authority(cluster.local_ca_pem, keys.local_ca_key_pem), host, now_ms)
+            decisions.settle(item, wanted, decisions.describe(cluster.local_ca_pem).issuer, sign, now_ms)
+        elif stored is None:
+            return
+        elif not transaction.find(Service, host=host):  # a service that is being removed is still served
+            others = sum(each.id != host for each in transaction.find(HostCertificate, kept=True))
+            decisions.shelve(item, now_ms, has_room=others < defaults.ACME_KEPT_CERTIFICATES)
+            if decisions.kept_until_ms(item.acme) <= now_ms:
+                transaction.delete(HostCertificate, host)
+                return
+        _put(transaction, item)
+
+    # ---- orders --------------------------------------------------------------------------------------
+
+    def _record(self, host: str) -> AcmeRecord:
+        return (self._store.get(HostCertificate, host) or HostCertificate()).acme
+
+    def _urgency(self, host: str) -> tuple[int, bool, int]:
+        """Owners share the processes. Then renewals go first, and hosts that keep failing last."""
+        record = self._record(host)
+        return [*self._running.values()].count(self._waiting[host]), not record.pem, record.failures
+
+    async def _work(self, host: str) -> None:
+        due_ms = 0
+        try:
+            now_ms = await self._write([host])  # its route or the settings may have changed while it waited
+            item, wanted = self._store.get(HostCertificate, host), self._wanted(self._store, host, _keys(self._store))
+            if item is not None and wanted is not None:
+                is_order_due, is_check_due = _due_work(item, wanted, now_ms)
+                if is_order_due or is_check_due:
+                    await (self._order if is_order_due else self._check)(item, wanted)
+        except (StoreBusy, ProposalError) as error:
+            _log.debug("certificates.save_failed", reason=error)
+            await asyncio.sleep(_RETRY_MS / 1000)
+        except Exception as error:
+            _log.exception("certificates.host_failed", error, host=host)
+            due_ms = self._clock.unix_ms() + _FAULT_RETRY_MS
+        self._running.pop(host, None)
+        self._mark([host], due_ms)
+
+    def _request(self, host: str, wanted: Wanted) -> partial[Order]:
+        config, key_pem = ingress_config(self._store), _keys(self._store).acme_account_key_pem
+        return partial(Order, host, wanted.directory, key_pem.decode(), config.acme_ca_pem.decode(), config.acme_email)
+
+    async def _check(self, item: HostCertificate, wanted: Wanted) -> None:
+        def note(record: AcmeRecord, _keys: IssuerKeys, now_ms: int) -> None:
+            decisions.finish_check(record, outcome, now_ms)
+
+        outcome = Outcome()
+        await self._write([item.id], note)  # first, so that a full datastore does not make it ask again and again
+        outcome = await self.run_order(self._request(item.id, wanted)(check_pem=item.acme.pem.decode()))
+        await self._write([item.id], note)
+
+    async def _order(self, item: HostCertificate, wanted: Wanted) -> None:
+        host, is_new, request = (
+            item.id,
+            not decisions.is_renewal(item.acme, wanted.directory),
+            self._request(item.id, wanted),
+        )
+        account_key_pem = _keys(self._store).acme_account_key_pem
+
+        def begin(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
+            recent = [
+                each for each in keys.new_orders if now_ms - each.started_unix_ms < decisions.NEW_ORDERS_WINDOW_MS
+            ]
+            if not is_new or sum(each.owner == wanted.owner for each in recent) < defaults.ACME_NEW_ORDERS:
+                decisions.begin(record, now_ms)
+                recent += [NewOrder(owner=wanted.owner, started_unix_ms=now_ms)] if is_new else []
+            keys.ClearField("new_orders")
+            keys.new_orders.extend(recent)
+
+        def finish(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
+            if outcome.error and record.unfinished_unix_ms[-1:] != [started_ms]:
+                return  # an earlier write has succeeded after all, and a failure must count only once
+            decisions.finish(record, outcome, wanted.directory, now_ms)
+            if record.settings != wanted.settings:  # they have changed meanwhile, so the back-off does not apply
+                record.settings = b""
+            entry = NewOrder(owner=wanted.owner, started_unix_ms=started_ms)
+            if is_new and not outcome.is_opened and entry in keys.new_orders:
+                keys.new_orders.remove(entry)
+            if outcome.is_account_closed and keys.acme_account_key_pem == account_key_pem:
+                keys.acme_account_key_pem = b""  # the next order gets a new account
+            if outcome.terms_url and keys.accepted_directory != wanted.directory:
+                keys.accepted_directory = wanted.directory
+                record.terms_url, record.terms_unix_ms = outcome.terms_url, now_ms
+
+        started_ms = await self._write([host], begin)
+        if self._record(host).unfinished_unix_ms[-1:] != [started_ms]:
+            return  # concurrent orders have reached the owner's limit
+        if nodes := _serving_nodes(self._store):
+            wait_ms = defaults.ACME_NODE_WAIT_MS // (1 if is_new else 3)
+            order = request(nodes=nodes, wait_ms=wait_ms, needs_node=is_new and not item.acme.failures)
+            outcome = await self.run_order(order)
+        else:
+            outcome = Outcome(error="no node serves routes; see orch doctor")
+        self._metrics.orders.labels("failed" if outcome.error else "ok").inc()
+        if outcome.error:
+            _log.warning("certificates.order_failed", host=host, reason=outcome.error)
+        else:
+            _log.info("certificates.issued", host=host, directory=wanted.directory)
+        while True:  # the CA limits duplicates, so a certificate is worth waiting for the datastore
+            with suppress(StoreBusy, ProposalError):
+                await self._write([host], finish)
+                return
+            await asyncio.sleep(_RETRY_MS / 1000)
+
+
+def _due_work(item: HostCertificate, wanted: Wanted, now_ms: int) -> tuple[bool, bool]:
+    """Returns whether to order now, and whether to ask the CA when to renew."""
+    record = item.acme
+    return (
+        bool(wanted.directory) and item.status.next_attempt_unix_ms <= now_ms,
+        decisions.is_renewal(record, wanted.directory) and max(record.check_unix_ms, record.hold_unix_ms) <= now_ms,
+    )
+
+
+def _certificate_id(services: Sequence[Service], host: str) -> str:
+    """Returns the secret that a host's routes name, if any. A route that is leaving has the lower priority."""
+    declared = [route for service in services if not service.is_retiring for route in service.spec.endpoint.routes]
+    held = [route for service in services for route in held_routes(service)]
+    return next((route.certificate_id for route in declared + held if route.host == host and route.certificate_id), "")
+
+
+def _routing(service: StoreObject | None) -> object:
+    if not isinstance(service, Service) or not held_routes(service):
+        return None
+    return (
+        service.pending_delete,
+        service.is_retiring,
+        [(route.host, route.certificate_id) for route in held_routes(service)],
+    )
+
+
+def _changes_settings(event: Event) -> bool:
+    old, new = event.old, event.new
+    if not isinstance(old, Cluster) or not isinstance(new, Cluster):
+        return False
+    return (old.spec.ingress, old.local_ca_pem) != (new.spec.ingress, new.local_ca_pem)
+
+
+def _keys(reader: StoreReader) -> IssuerKeys:
+    return reader.get(IssuerKeys, KEYS_ID) or IssuerKeys(id=KEYS_ID)
+
+
+def _serving_nodes(reader: StoreReader) -> tuple[str, ...]:
+    nodes = (node for node in ingress_nodes(reader) if node.status.state != NODE_STATE_DOWN)
+    return tuple(
+        str(Address(node.status.address, defaults.HTTP_PORT)) for node in nodes if not node.description.route_problem
+    )
+
+
+def _create_keys(keys: IssuerKeys, cluster: Cluster, now_ms: int) -> None:
+    """Creates the account's key and the local CA, and replaces a root that would expire before its certificates."""
+    if not keys.acme_account_key_pem:
+        keys.acme_account_key_pem = new_key()
+        cluster.acme_thumbprint = thumbprint_of(keys.acme_account_key_pem)
+    if decisions.describe(cluster.local_ca_pem).not_after_unix_ms < now_ms + defaults.LOCAL_CERTIFICATE_LIFETIME_MS:
+        root = new_authority(cluster.id, now_unix_ms=now_ms, title="local CA")
+        cluster.local_ca_pem, keys.local_ca_key_pem = root.certificate_pem, root.key_pem
+
+
+def _sign(root: Authority, host: str, now_ms: int) -> bytes:
+    key_pem, lifetime_ms = new_key(), defaults.LOCAL_CERTIFICATE_LIFETIME_MS
+    return root.issue_route(new_request(key_pem), host, lifetime_ms=lifetime_ms, now_unix_ms=now_ms) + key_pem
+
+
+def _put(transaction: Transaction, item: StoreObject) -> None:
+    if (stored := transaction.get(type(item), item.id)) is None:
+        transaction.create(item)
+    elif stored != item:
+        transaction.update(item)
+
+
+def _report(transaction: Transaction, service_id: str) -> None:
+    if (service := transaction.get(Service, service_id)) is None or service.pending_delete:
+        return
+    statuses = []
+    for host, secret_id in sorted(certificate_ids(service).items()):
+        if (item := transaction.get(HostCertificate, host)) is not None:
+            statuses.append(CertificateStatus(certificate_id=secret_id))
+            statuses[-1].MergeFrom(item.status)
+    if statuses != list(service.certificates):
+        service = copy_of(service)
+        del service.certificates[:]
+        service.certificates.extend(statuses)
+        transaction.update(service)
