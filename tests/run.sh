@@ -45,6 +45,7 @@ static_checks() {
   check "JavaScript" tests/lint-javascript.sh
   check "generated code" python tools/generate.py --check
   check "defaults page" python tools/defaults_page.py --check
+  [ -n "$quick" ] || check "style" python tools/check_style.py
   [ -n "$quick" ] || check "tests and promises" python tests/check_collected.py "${unprivileged[@]}" "${simulated[@]}" "${privileged[@]}"
   for i in "${!names[@]}"; do
     if wait "${pids[i]}"; then

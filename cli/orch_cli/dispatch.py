@@ -165,7 +165,7 @@ def print_help(group_name: str | None = None) -> None:
         }
         common = {"status": "", "explain": ""} | common  # where to start
         groups = _subgroups()
-        lines = ["Usage: orch [--host HOST|CONTEXT] [--stale] COMMAND", "", "A small cluster orchestrator.", ""]
+        lines = ["Usage: orch [--host HOST|CONTEXT] [--stale] COMMAND", "", "An orchestrator for small clusters.", ""]
         lines += ["Common commands:", *_entries(common), "", "Management commands:", *_entries(groups)]
         lines += ["", "Run `orch COMMAND --help` for more. ORCH_HOST selects a manager; ORCH_DEBUG=1 shows tracebacks."]
     print("\n".join(lines))

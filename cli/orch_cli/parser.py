@@ -60,7 +60,7 @@ class Parser(argparse.ArgumentParser):
 
 def global_parser() -> Parser:
     """Returns a parser for the options that precede the command."""
-    parser = Parser(prog="orch", description="A small cluster orchestrator.", add_help=False, allow_abbrev=False)
+    parser = Parser(prog="orch", description="An orchestrator for small clusters.", add_help=False, allow_abbrev=False)
     parser.add_argument(
         "-H",
         "--host",
