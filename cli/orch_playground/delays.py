@@ -11,6 +11,7 @@ from orch_playground import delay_line, network, tools
 from orch_playground.faults import Delay
 from orch_playground.layout import Layout
 from orch_playground.processes import in_network_namespace, kill_until_gone
+from orch_support.interpreter import PYTHON_MODULE
 from orch_support.units import parse_duration_ns
 
 _KILL_TIMEOUT_S: Final = 5.0
@@ -66,7 +67,7 @@ def apply(layout: Layout, delays: Mapping[str, Delay]) -> None:
 def _start(layout: Layout, slow: Mapping[str, Delay]) -> None:
     words = [f"{node}={delay.delay_ms},{delay.jitter_ms}" for node, delay in slow.items()]
     command = [tools.find("nsenter"), f"--net={layout.switch_path}", "--"]
-    command += [*tools.PYTHON_MODULE, "orch_playground.delay_line", *words]
+    command += [*PYTHON_MODULE, "orch_playground.delay_line", *words]
     with (layout.run_root / "delay.log").open("ab") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, cwd="/", start_new_session=True

@@ -12,7 +12,7 @@ from orch_playground import record
 from orch_playground.layout import Layout
 from orch_playground.processes import ProcessId, identify
 from orch_playground.routes import ADDRESSES_FILE
-from orch_playground.tools import PYTHON_MODULE
+from orch_support.interpreter import PYTHON_MODULE
 
 Name = Literal["page", "routes"]
 

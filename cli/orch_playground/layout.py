@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import Final
 
 from orch import InvalidArgument, NotFound
 from orch_proto import defaults
+from orch_support import playgrounds
 
 DEFAULT_NAME: Final = "playground"
 NAME_VARIABLE: Final = "ORCH_PLAYGROUND"
@@ -151,7 +151,7 @@ class Layout:
     @property
     def run_root(self) -> Path:
         """Sockets and runtime state, on tmpfs."""
-        return Path(f"/run/orch-{self.name}")
+        return playgrounds.run_root(self.name)
 
     @property
     def state_root(self) -> Path:
@@ -191,7 +191,7 @@ class Layout:
     @property
     def host_link(self) -> str:
         """The host's end of the veth pair that connects it to the switch."""
-        return f"orb-{self._tag}"
+        return playgrounds.host_link(self.name)
 
     @property
     def switch(self) -> str:
@@ -216,7 +216,7 @@ class Layout:
     @property
     def _tag(self) -> str:
         # Interface names are limited to 15 characters, but playground names can have 20.
-        return hashlib.sha256(self.name.encode()).hexdigest()[:6]
+        return playgrounds.link_tag(self.name)
 
     @property
     def nodes(self) -> tuple[NodeLayout, ...]:

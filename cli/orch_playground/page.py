@@ -6,15 +6,14 @@ on the host serves the page through the sockets of all managers. It survives the
 
 from __future__ import annotations
 
-import os
 import socket
 from contextlib import suppress
-from pathlib import Path
 
 from orch import NotFound
 from orch_playground import host_process, record
 from orch_playground.layout import Layout
-from orch_playground.tools import PYTHON_MODULE
+from orch_support.interpreter import PYTHON_MODULE
+from orch_support.playgrounds import playground_name
 
 
 def page_command(*arguments: str) -> list[str]:
@@ -24,12 +23,9 @@ def page_command(*arguments: str) -> list[str]:
 
 def playground_of(manager_socket: str) -> Layout | None:
     """Returns the playground that a manager belongs to, unless this process runs on one of its nodes."""
-    run_root = Path(os.path.realpath(manager_socket)).parent.parent
-    if run_root.parent == Path("/run") and run_root.name.startswith("orch-"):
+    if name := playground_name(manager_socket):
         with suppress(NotFound, OSError):
-            layout = record.load(run_root.name.removeprefix("orch-")).layout
-            socket.if_nametoindex(layout.host_link)
-            return layout
+            return record.load(name).layout
     return None
 
 

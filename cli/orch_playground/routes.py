@@ -1,7 +1,7 @@
 """Forwards ports 80 and 443 of the host's loopback addresses to a playground, so that ``shop.localhost`` answers.
 
 ``python -m orch_playground.routes RUN_ROOT`` runs as long as the playground, and holds the ports while any
-node serves routes. It sees that from the nodes' files, so it needs no manager and only the standard library.
+node serves routes. It sees that from the nodes' files, so it needs neither a manager nor the client.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-#: Exists in the playground's run directory while the ports are forwarded.
-FORWARDING_FILE: Final = "forwarding"
-#: Lists the addresses of the nodes, in the same directory.
+from orch_support.playgrounds import FORWARDING_FILE
+
+#: Lists the addresses of the nodes, in the playground's run directory.
 ADDRESSES_FILE: Final = "addresses"
 _PORTS: Final = (443, 80)
 _CONNECT_TIMEOUT_S: Final = 1

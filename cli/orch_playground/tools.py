@@ -16,8 +16,6 @@ from orch import FailedPrecondition, Internal
 _TIMEOUT_S: Final = 20
 #: An ordinary user's PATH lacks the sbin directories.
 _PATH: Final = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
-#: Runs a module without importing from the current directory or PYTHONPATH.
-PYTHON_MODULE: Final = (sys.executable, "-EPs" if sys.flags.no_user_site else "-EP", "-m")
 _PACKAGES: Final = {
     "etcd": "etcd-server",
     "ip": "iproute2",

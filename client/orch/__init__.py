@@ -45,7 +45,7 @@ from orch._tasks.stats import StatsSample
 from orch._teams import Teams
 from orch._usage import Usage, UsageCurve
 from orch._volumes import Volumes
-from orch_compose.loader import LoadedStack
+from orch_compose.loaded_stack import LoadedStack
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind

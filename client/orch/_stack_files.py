@@ -1,16 +1,19 @@
-"""Hands stack files from the disk to the Compose loader."""
+"""The public functions that read stack files.
+
+Every command imports the client, but few read a stack file. So `_loader` imports the Compose loader and YAML on first
+use, as the command table does with commands. This is the client's only late import (decision 42).
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from importlib import import_module
+from types import ModuleType
 from typing import Any, BinaryIO
 
-from orch._stack_sources import read_sources
-from orch_compose import loader
-from orch_compose.loader import LoadedStack
-from orch_compose.syntax.nodes import to_plain
+from orch_compose.loaded_stack import LoadedStack
 from orch_compose.syntax.report import ComposeError, Problem
 from orch_rpc.errors import InvalidArgument
 
@@ -52,11 +55,10 @@ def load_stack(
         InvalidArgument: a file cannot be read, or is too large.
         NotFound: no file was given, and there is no default file.
     """
-    with _compose_errors():
-        sources, options, former_name = read_sources(files, name, profiles, env_files, environment)
-        if check_only:
-            return loader.build_stack(loader.load_model(sources, options), "", check_only=True)
-        return loader.load_stack(sources, options)._replace(former_name=former_name)
+    with _loader() as loader:
+        sources = loader.read_sources(files, name, profiles, env_files, environment)
+        stack: LoadedStack = loader.load(sources, check_only=check_only)
+    return stack
 
 
 def check_stack(
@@ -71,19 +73,16 @@ def check_stack(
     Returns:
         The merged and interpolated file as plain values, and the warnings.
     """
-    with _compose_errors():
-        sources, options, _ = read_sources(files, name, profiles, env_files, environment)
-        model = loader.load_model(sources, options)
-        warnings = loader.build_stack(model, "", check_only=True).warnings
-    plain = to_plain(model.root)
-    assert isinstance(plain, dict)
-    rest = {key: value for key, value in plain.items() if key not in ("name", "version")}
-    return {"name": model.name, **rest}, warnings
+    with _loader() as loader:
+        sources = loader.read_sources(files, name, profiles, env_files, environment)
+        document, warnings = loader.check(sources)
+    return document, warnings
 
 
 @contextmanager
-def _compose_errors() -> Iterator[None]:
+def _loader() -> Iterator[ModuleType]:
+    """Yields the module that runs the Compose loader, and converts its errors."""
     try:
-        yield
+        yield import_module("orch._stack_loader")
     except ComposeError as error:
         raise StackFileError(error.problems) from error

@@ -39,7 +39,7 @@ from orch._registries import local_logins
 from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_files import load_stack
 from orch._tasks.handle import Tasks
-from orch_compose.loader import LoadedStack
+from orch_compose.loaded_stack import LoadedStack
 from orch_model.access.privileges import PRIVILEGED
 from orch_model.builds.events import BuildEvent
 from orch_model.builds.spec import Build

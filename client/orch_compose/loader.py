@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from orch_compose import project as projects
+from orch_compose.loaded_stack import LoadedStack
 from orch_compose.predefined import listed, warn_about_ignored
 from orch_compose.project import ReadFile
 from orch_compose.service.pods import join_pods
@@ -24,7 +25,6 @@ from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
 from orch_compose.syntax.report import ComposeError, Problem, Report
 from orch_compose.syntax.view import MappingView
-from orch_model.builds.spec import Build
 from orch_model.templates.placeholders import has_placeholder
 from orch_proto.specs_pb2 import StackSpec
 from orch_support.text import did_you_mean
@@ -52,25 +52,6 @@ class Model(NamedTuple):
     warnings: tuple[Problem, ...]
     name_source: NameSource
     inactive_services: tuple[str, ...]
-
-
-class LoadedStack(NamedTuple):
-    """A stack that is ready to deploy, with the images to build first."""
-
-    #: What the cluster stores and runs.
-    spec: StackSpec
-    #: The images of the services that have a ``build`` key.
-    builds: tuple[Build, ...]
-    #: The problems that do not prevent a deploy.
-    warnings: tuple[Problem, ...]
-    #: The text that the stack's history keeps.
-    source: str
-    #: Where the name in `spec` comes from.
-    name_source: NameSource
-    #: The full names of the services whose profiles are not active. A deploy neither changes nor prunes them.
-    inactive_services: tuple[str, ...] = ()
-    #: The name that the stack would have without Compose's variables that select files, if it differs.
-    former_name: str = ""
 
 
 class LoadOptions(NamedTuple):

@@ -19,10 +19,10 @@ from orch_cli.hosts.installer import installer_archive
 from orch_cli.hosts.shell import RootShell, piped
 from orch_cli.output.escaping import escape_line
 from orch_model.compatibility import PAUSED, is_converted, old_managers, pause_reason
-from orch_playground.tools import PYTHON_MODULE
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
+from orch_support.interpreter import PYTHON_MODULE
 
 #: Not in /tmp, which may forbid programs. The name is fixed, so the next run removes what a power cut has left.
 _UNPACKED: Final = "/opt/orch-installer"

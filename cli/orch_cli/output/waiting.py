@@ -29,11 +29,10 @@ from orch_cli.output.convergence import DeployProgress, make_progress
 from orch_cli.output.routes import explain_routes, url_lines
 from orch_cli.terminal import handling_signals
 from orch_model.services.canary import next_steps
-from orch_playground.page import playground_of
-from orch_playground.routes import FORWARDING_FILE
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_support.clock import now_unix_ms
+from orch_support.playgrounds import forwards_routes, playground_name
 from orch_support.units import parse_duration_ms
 
 T = TypeVar("T")
@@ -162,8 +161,8 @@ class Waiter:
             note(f"With its first order, the cluster has accepted the CA's terms of service: {url}")
         if not self._arguments.quiet:
             target = orch.find_target(self._arguments.host)
-            playground = playground_of(target) if isinstance(target, str) else None
-            is_forwarded = bool(playground and (playground.run_root / FORWARDING_FILE).exists())
+            playground = playground_name(target) if isinstance(target, str) else ""
+            is_forwarded = bool(playground) and forwards_routes(playground)
             for line in url_lines(report, stack, is_playground=bool(playground), is_forwarded=is_forwarded):
                 # The output of a command for services is their name or ID, which scripts read.
                 print(line, file=sys.stdout if stack else sys.stderr, flush=True)

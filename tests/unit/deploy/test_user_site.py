@@ -35,7 +35,7 @@ def test_child_processes_ignore_the_current_directory(installation: UserInstalla
     "command",
     [
         "from orch_kernel.interpreter import python_module; command = python_module('site')",
-        "from orch_playground.tools import PYTHON_MODULE; command = [*PYTHON_MODULE, 'site']",
+        "from orch_support.interpreter import PYTHON_MODULE; command = [*PYTHON_MODULE, 'site']",
     ],
 )
 def test_children_do_not_enable_the_user_site(installation: UserInstallation, command: str) -> None:

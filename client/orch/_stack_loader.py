@@ -1,18 +1,23 @@
-"""Chooses and reads a stack's files and env files: those that the caller names, or else as Docker Compose does."""
+"""Runs the Compose loader on a stack's files: those that the caller names, or else those that Docker Compose would use.
+
+Only `_stack_files` imports this module, on first use.
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from typing import BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 from orch._objects import require_lists
 from orch_compose import loader
+from orch_compose.loaded_stack import LoadedStack
 from orch_compose.loader import LoadOptions, SourceFile
 from orch_compose.predefined import is_dotenv_disabled, listed
 from orch_compose.sources import DOTENV, SourceReader
 from orch_compose.syntax.encoding import decode
-from orch_compose.syntax.report import ComposeError, Report
+from orch_compose.syntax.nodes import to_plain
+from orch_compose.syntax.report import ComposeError, Problem, Report
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument, NotFound
 
@@ -28,6 +33,23 @@ class StackSources(NamedTuple):
     files: list[SourceFile]
     options: LoadOptions
     former_name: str
+
+
+def load(sources: StackSources, *, check_only: bool) -> LoadedStack:
+    """Returns the result of `load_stack`. Raises `ComposeError`."""
+    if check_only:
+        return loader.build_stack(loader.load_model(sources.files, sources.options), "", check_only=True)
+    return loader.load_stack(sources.files, sources.options)._replace(former_name=sources.former_name)
+
+
+def check(sources: StackSources) -> tuple[dict[str, Any], tuple[Problem, ...]]:
+    """Returns the result of `check_stack`. Raises `ComposeError`."""
+    model = loader.load_model(sources.files, sources.options)
+    warnings = loader.build_stack(model, "", check_only=True).warnings
+    plain = to_plain(model.root)
+    assert isinstance(plain, dict)
+    rest = {key: value for key, value in plain.items() if key not in ("name", "version")}
+    return {"name": model.name, **rest}, warnings
 
 
 def read_sources(
