@@ -11,13 +11,14 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from orch_rpc.access import RULES, AccessRule, Callers
+from orch_rpc.access import Callers
+from orch_rpc.methods import METHODS, Method
 
 PAGE: Final = Path(__file__).resolve().parents[1] / "docs/reference/access.md"
 HEAD: Final = """\
 # API access
 
-Generated from `common/orch_rpc/access.py` by `python tools/access_page.py`; do not edit it by hand.
+Generated from `common/orch_rpc/methods.py` by `python tools/access_page.py`; do not edit it by hand.
 *local* is root or the `orch` group on a manager's Unix socket. *read*, *deploy* and *admin* are the roles of user
 certificates. *anonymous* is a client without a certificate on the join port. Methods that are not listed are denied.
 Every write and every denial is audited.
@@ -37,7 +38,7 @@ _COLUMNS: Final = (
 )
 
 
-def _row(path: str, rule: AccessRule) -> str:
+def _row(path: str, rule: Method) -> str:
     notes = ["writes"] if rule.writes else []
     if rule.variants is not None:
         notes.append("by content")
@@ -55,7 +56,7 @@ def _cells(allowed: Callers) -> str:
 def page() -> str:
     """Returns the page as Markdown."""
     lines = [HEAD]
-    for service, rules in groupby(RULES.items(), key=lambda item: item[0].split("/")[1]):
+    for service, rules in groupby(METHODS.items(), key=lambda item: item[0].split("/")[1]):
         lines += [f"## {service}", "", f"| method | {' | '.join(name for name, _ in _COLUMNS)} | |"]
         lines += ["| --- " * (len(_COLUMNS) + 2) + "|", *(_row(path, rule) for path, rule in rules), ""]
     return "\n".join(lines).rstrip() + "\n"

@@ -5,7 +5,7 @@ A description quotes names and counts only. Commands, paths in containers, label
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -32,7 +32,8 @@ class AuditAction:
 
 #: Returns the stored object of a kind that a reference names, or None.
 Finder = Callable[[types.ObjectKind.ValueType, str], Any]
-_Describer = Callable[[Any, Finder], AuditAction]
+#: Describes a request, or the first message of a stream. The table in `methods.py` names one for each method.
+Describer = Callable[[Any, Finder], AuditAction]
 
 #: How many services the description of one request names.
 _MOST_NAMES: Final = 10
@@ -142,13 +143,10 @@ def node_call_action(call: Any, hostname: str, node_id: str = "") -> AuditAction
     return AuditAction(f"{text.strip()} on {hostname}", f"node {hostname}" if node_id else "", node_id)
 
 
-def describe(method: str, request: Any, find: Finder = find_nothing) -> AuditAction:
-    """Describes a call, such as "Control/Update", by its request or the first message of its stream."""
-    describer = ACTIONS.get(method, f"call {method}")
-    if not isinstance(describer, str):
-        return describer(request, find)
-    subject = describer.partition("[")[2].partition("]")[0]
-    text = describer.replace("[", "").replace("]", "")
+def from_template(template: str, request: Any) -> AuditAction:
+    """Fills in a text such as "remove [stack {0.name}]". The square brackets mark the subject."""
+    subject = template.partition("[")[2].partition("]")[0]
+    text = template.replace("[", "").replace("]", "")
     return AuditAction(text.format(request).strip(), subject.format(request).strip())
 
 
@@ -166,11 +164,13 @@ def _on_object(verb: str, kind: types.ObjectKind.ValueType, reference: str, item
     return AuditAction(f"{verb} {subject}", subject, "" if item is None else item.id)
 
 
-def _get(request: control.GetRequest, find: Finder) -> AuditAction:
+def get(request: control.GetRequest, find: Finder) -> AuditAction:
+    """Describes the inspection of an object."""
     return _on_object("inspect", request.kind, request.reference, find(request.kind, request.reference))
 
 
-def _create(request: control.CreateRequest, _find: Finder) -> AuditAction:
+def create(request: control.CreateRequest, _find: Finder) -> AuditAction:
+    """Describes the creation of an object."""
     if (kind := request.spec.WhichOneof("spec")) is None:
         return AuditAction("create an object")
     noun = "container" if request.spec.service.task.HasField("standalone") else kind
@@ -178,7 +178,8 @@ def _create(request: control.CreateRequest, _find: Finder) -> AuditAction:
     return AuditAction(f"create {subject}", subject)
 
 
-def _remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
+def remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
+    """Describes the removal of an object."""
     verb = "remove the container of" if request.container_only else "remove"
     verb += " the anonymous volumes and" if request.volumes else ""
     if request.rejoin and request.kind == types.OBJECT_KIND_NODE:
@@ -186,14 +187,16 @@ def _remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
     return _on_object(verb, request.kind, request.reference, find(request.kind, request.reference))
 
 
-def _apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
+def apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
+    """Describes a stack's deploy or rollback."""
     subject, number = f"stack {request.spec.name}", request.rollback.to_version
     if not request.HasField("rollback"):
         return AuditAction(f"deploy {subject}", subject)
     return AuditAction(f"roll back {subject}" + f" to version {number}" * bool(number), subject)
 
 
-def _update(request: control.UpdateRequest, find: Finder) -> AuditAction:
+def update(request: control.UpdateRequest, find: Finder) -> AuditAction:
+    """Describes an update by what it changes, such as "drain node-2"."""
     item = find(request.kind, request.id)
     verb = "restart" if request.restart else "roll back" if request.rollback else "update"
     verb = "pause the update of" if request.pause else "resume the update of" if request.resume else verb
@@ -241,11 +244,12 @@ def _service_change(old: specs.ServiceSpec, new: specs.ServiceSpec) -> str:
     return ""
 
 
-def _scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
+def scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
+    """Describes new replica counts."""
     scales = request.scales[:_MOST_NAMES]
-    found = [find(types.OBJECT_KIND_SERVICE, scale.service) for scale in scales]
-    names = [scale.service if item is None else _name(item) for scale, item in zip(scales, found, strict=True)]
-    parts = [f"{name} to {scale.replicas}" for name, scale in zip(names, scales, strict=True)]
+    found = [find(types.OBJECT_KIND_SERVICE, each.service) for each in scales]
+    names = [each.service if item is None else _name(item) for each, item in zip(scales, found, strict=True)]
+    parts = [f"{name} to {each.replicas}" for name, each in zip(names, scales, strict=True)]
     if more := len(request.scales) - len(scales):
         parts.append(f"{more} more")
     object_id = found[0].id if len(found) == 1 and found[0] is not None else ""
@@ -254,13 +258,15 @@ def _scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
     )
 
 
-def _rebalance(request: control.RebalanceRequest, _find: Finder) -> AuditAction:
+def rebalance(request: control.RebalanceRequest, _find: Finder) -> AuditAction:
+    """Describes a rebalance or its dry run."""
     subject = ", ".join(request.targets[:_MOST_NAMES])
     action = AuditAction(f"rebalance {subject or 'all services'}", subject)
     return _planned(action) if request.dry_run else action
 
 
-def _set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
+def set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
+    """Describes what changes about a team."""
     old, new, subject = request.previous, request.team, f"team {request.team.name}"
     changes = []
     for name in _changed_fields(old, new):
@@ -281,7 +287,8 @@ def _set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
     return AuditAction(f"{text}: {', '.join(changes)}" if changes else text, subject)
 
 
-def _logs(request: control.LogsRequest, _find: Finder) -> AuditAction:
+def logs(request: control.LogsRequest, _find: Finder) -> AuditAction:
+    """Describes a request for logs."""
     subject = f"stack {request.stack}" if request.stack else ", ".join(request.targets[:_MOST_NAMES])
     return AuditAction(f"read the logs of {subject or 'tasks'}", subject)
 
@@ -293,7 +300,8 @@ def _on_node(call: Any, reference: str, find: Finder, default: str) -> AuditActi
     )
 
 
-def _transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> AuditAction:
+def transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> AuditAction:
+    """Describes an export, import or move of volumes."""
     start = request.start
     if start.kind == start.KIND_EVACUATE:
         return AuditAction(f"move the volumes of {start.source}", f"node {start.source}")
@@ -302,7 +310,7 @@ def _transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> A
     return AuditAction(f"{transfer_name(start)} {subject}{nodes}{' by force' * start.force}", subject)
 
 
-def _on_named_node(text: str) -> _Describer:
+def on_named_node(text: str) -> Describer:
     """Returns the describer for requests with the field `node_id`."""
 
     def describer(request: Any, find: Finder) -> AuditAction:
@@ -311,13 +319,15 @@ def _on_named_node(text: str) -> _Describer:
     return describer
 
 
-def _add_user(request: ca.IssueUserCertificateRequest, _find: Finder) -> AuditAction:
+def add_user(request: ca.IssueUserCertificateRequest, _find: Finder) -> AuditAction:
+    """Describes a new user, with the role and team."""
     role = enum_word(ca.UserRole, request.role) if request.role in ca.UserRole.values() else "unknown"
     scope = f" in team {request.team}" if request.team else ""
     return AuditAction(f"add user {request.user} with the role {role}{scope}", f"user {request.user}")
 
 
-def _join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> AuditAction:
+def join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> AuditAction:
+    """Describes a request that shows or rotates the join tokens."""
     rotated = " and ".join(role for role in ("worker", "manager") if getattr(request, f"rotate_{role}"))
     return AuditAction(f"rotate the {rotated} join token" if rotated else "show the join tokens")
 
@@ -326,18 +336,22 @@ def _planned(action: AuditAction) -> AuditAction:
     return AuditAction(f"plan to {action.text}", action.subject, action.object_id)
 
 
-def _migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
+def migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
+    """Describes a migration by its target."""
     endpoints = ",".join(each.rpartition("@")[2] for each in request.datastore.endpoints)  # without passwords
     return AuditAction(f"migrate the state to {endpoints or 'the embedded engine'}")
 
 
-def _remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAction:
+def remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAction:
+    """Describes the removal of a registry login."""
     kind, subject = request.WhichOneof("owner"), f"registry {request.registry}"
     owner = f"{kind} {getattr(request, kind)}" if kind else "the cluster"
     return AuditAction(f"remove the login of {owner} for {subject}", subject)
 
 
-def _on_destination(verb: str, unnamed: str) -> _Describer:
+def on_destination(verb: str, unnamed: str) -> Describer:
+    """Returns the describer for requests about a destination. `unnamed` stands in if they give no name."""
+
     def describer(request: Any, _find: Finder) -> AuditAction:
         is_name = request.name and "/" not in request.name  # users also give the URL here, which is a secret
         subject = f"notification destination {request.name}" if is_name else ""
@@ -346,85 +360,53 @@ def _on_destination(verb: str, unnamed: str) -> _Describer:
     return describer
 
 
-#: Every method of the access table. A text is a template for the request, with the object in square brackets.
-ACTIONS: Final[Mapping[str, str | _Describer]] = {
-    "Control/ApplyStack": _apply,
-    "Control/PlanStack": "plan [stack {0.spec.name}]",
-    "Control/DiffStack": "compare versions of [stack {0.name}]",
-    "Control/RemoveStack": "remove [stack {0.name}]",
-    "Control/Get": _get,
-    "Control/List": lambda request, _: AuditAction(f"list {kind_name(request.kind) if request.kind else 'object'}s"),
-    "Control/Create": _create,
-    "Control/Update": _update,
-    "Control/Remove": _remove,
-    "Control/ScaleServices": _scale,
-    "Control/Rebalance": _rebalance,
-    "Control/PlanScale": lambda request, find: _planned(_scale(request, find)),
-    "Control/PlanUpdate": lambda request, find: _planned(_update(request, find)),
-    "Control/SetTeam": _set_team,
-    "Control/ListTeams": "list the teams",
-    "Control/RemoveTeam": "remove [team {0.name}]",
-    "Control/Watch": "watch for changes",
-    "Control/Events": "read the events",
-    "Control/ObjectEvents": "read the events",
-    "Control/AuditLog": "read the audit log",
-    "Control/ReportRefusal": lambda request, _: AuditAction(request.action or "report a refusal"),
-    "Control/ClusterInfo": "show the cluster's status",
-    "Control/Backup": "back up the cluster, keys and secrets included",
-    "Control/GetUnlockKey": "show the unlock key",
-    "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "change autolock")),
-    "Control/Migrate": _migrate,
-    "Control/SetLogin": "store the cluster's login for [registry {0.login.registry}]",
-    "Control/ListLogins": "list the registry logins",
-    "Control/RemoveLogin": _remove_login,
-    "Control/AddDestination": _on_destination("add", "a notification destination"),
-    "Control/ListDestinations": "list the notification destinations",
-    "Control/RemoveDestination": _on_destination("remove", "a notification destination"),
-    "Control/TestDestinations": _on_destination("test", "the notification destinations"),
-    "Control/ListTraffic": "show the requests of routes",
-    "Control/CallNodes": lambda request, find: _on_node(request.call, request.node, find, "all nodes"),
-    "Control/Logs": _logs,
-    "Control/Exec": lambda request, _: task_action(request.start),
-    "Control/SendToNode": lambda request, find: _on_node(request.start.call, request.start.node, find, "this node"),
-    "Control/TransferVolume": _transfer_volume,
-    "CA/GetRootCertificate": "read the root certificate",
-    "CA/IssueNodeCertificate": lambda request, _: AuditAction(
+def list_objects(request: control.ListRequest, _find: Finder) -> AuditAction:
+    """Describes a list of one kind of object."""
+    return AuditAction(f"list {kind_name(request.kind) if request.kind else 'object'}s")
+
+
+def plan_scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
+    """Describes the dry run of `scale`."""
+    return _planned(scale(request, find))
+
+
+def plan_update(request: control.UpdateRequest, find: Finder) -> AuditAction:
+    """Describes the dry run of `update`."""
+    return _planned(update(request, find))
+
+
+def report_refusal(request: control.ReportRefusalRequest, _find: Finder) -> AuditAction:
+    """Describes a refusal in the client's own words."""
+    return AuditAction(request.action or "report a refusal")
+
+
+def unlock_key(request: control.UnlockKeyRequest, _find: Finder) -> AuditAction:
+    """Describes a change to autolock."""
+    return AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "change autolock"))
+
+
+def call_nodes(request: control.CallNodesRequest, find: Finder) -> AuditAction:
+    """Describes a short request to nodes."""
+    return _on_node(request.call, request.node, find, "all nodes")
+
+
+def enter_task(request: control.ExecRequest, _find: Finder) -> AuditAction:
+    """Describes a call to a task that has not been looked up yet."""
+    return task_action(request.start)
+
+
+def send_to_node(request: control.SendToNodeRequest, find: Finder) -> AuditAction:
+    """Describes an operation on images."""
+    return _on_node(request.start.call, request.start.node, find, "this node")
+
+
+def node_certificate(request: ca.IssueNodeCertificateRequest, _find: Finder) -> AuditAction:
+    """Describes a join or a renewal."""
+    return AuditAction(
         f"join {request.hostname or 'a node'} with a token" if request.token else "renew a node's certificate"
-    ),
-    "CA/IssueUserCertificate": _add_user,
-    "CA/ListUsers": "list the users",
-    "CA/RemoveUser": "remove [user {0.user}]",
-    "CA/IssueServerCertificate": "issue a server certificate",
-    "CA/PageAddress": "show the address of the web page",
-    "CA/IssueSignInCode": lambda request, _: AuditAction(f"get a sign-in code for {request.user or 'the web page'}"),
-    "CA/SignIn": "sign in",
-    "CA/CheckSessions": "check sessions of the web page",
-    "CA/SignOut": "sign out",
-    "CA/JoinTokens": _join_tokens,
-    "CA/RotateRoot": "rotate the root CA",
-    "CA/RootStatus": "show the status of the root CA",
-    "Dispatcher/Attach": "connect as a node",
-    "Relay/Open": "answer a relayed call",
-    "Relay/FetchImage": "fetch [image {0.reference}] from another node",
-    "Relay/WantedImages": "list the images in use",
-    "Relay/BuildLogin": "get the credentials for [image {0.reference}]",
-    "Relay/ReportNodeRefusal": "report a refusal",
-    "Raft/Stream": "exchange Raft messages",
-    "Raft/Snapshot": "send a Raft snapshot",
-    "Raft/Join": _on_named_node("add {} to the managers"),
-    "Raft/Probe": "check a manager's member ID",
-    "Raft/GetDatastore": "get access to the datastore",
-    "Migration/Step": "take part in a migration",
-    "Daemon/NodeInfo": "show this node's status",
-    "Daemon/ContainerEvents": "read this node's events",
-    "Daemon/InitCluster": "create a cluster",
-    "Daemon/JoinCluster": "join the cluster at {0.remote_address}",
-    "Daemon/LeaveCluster": "leave the cluster",
-    "Daemon/UnlockCluster": "unlock this manager",
-    "Daemon/RecoverCluster": "recover the cluster",
-    "Daemon/RestoreCluster": "restore the cluster from a backup",
-    "Daemon/Shutdown": "shut down this node",
-    "grpc.health.v1.Health/Check": "check the server's health",
-    "grpc.health.v1.Health/List": "check the server's health",
-    "grpc.health.v1.Health/Watch": "check the server's health",
-}
+    )
+
+
+def sign_in_code(request: ca.IssueSignInCodeRequest, _find: Finder) -> AuditAction:
+    """Describes a request for a sign-in code."""
+    return AuditAction(f"get a sign-in code for {request.user or 'the web page'}")

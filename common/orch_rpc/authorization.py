@@ -1,4 +1,4 @@
-"""The interceptor that enforces the access table (`access.py`) and audits every write.
+"""The interceptor that enforces the table of methods (`methods.py`) and audits every write.
 
 It also parses the requests, so that no other code sees one that exceeds a limit (`requests.py`).
 
@@ -23,8 +23,8 @@ import grpc.aio
 
 from orch_proto import defaults
 from orch_proto.node_pb2 import RelayOutput
-from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
-from orch_rpc.actions import AuditAction, Finder, describe, find_nothing
+from orch_rpc.access import Callers, category_of, describe_allowed_callers
+from orch_rpc.actions import AuditAction, Finder, find_nothing
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.authentication import caller_of, peer_of
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
@@ -38,6 +38,7 @@ from orch_rpc.errors import (
     from_call_error,
 )
 from orch_rpc.identity import REJOIN
+from orch_rpc.methods import Method, method_at
 from orch_rpc.requests import parse_request
 from orch_rpc.servers import Interceptor, with_behaviour
 from orch_support.clock import now_unix_ms
@@ -76,8 +77,6 @@ class Call:
 _current: ContextVar[Call | None] = ContextVar("orch-call", default=None)
 #: How long to wait for the first request of a denied stream.
 _FIRST_REQUEST_TIMEOUT_S: Final = 2.0
-#: Nodes make these calls on long-lived connections, which keep the certificate that they were opened with.
-_LONG_LIVED: Final = ("Raft/Stream", "Raft/Snapshot", "Relay/")
 
 
 def current_call() -> Call:
@@ -159,13 +158,11 @@ class Authorization(Interceptor):
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
-        path = str(handler_call_details.method)
-        method = path.removeprefix("/").removeprefix("orch.v1.")
-        rule = RULES.get(path, AccessRule(Callers.NOBODY))
+        method = method_at(str(handler_call_details.method))
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
             request_type = type(handler.request_deserializer(b""))
-            guard = _Guard(self._policy, method, rule, behaviour, request_type, many_requests=handler.request_streaming)
+            guard = _Guard(self._policy, method, behaviour, request_type, many_requests=handler.request_streaming)
             return guard.stream if inspect.isasyncgenfunction(behaviour) else guard.single
 
         return with_behaviour(handler, wrap, deserializer=bytes)
@@ -230,8 +227,7 @@ class _Guard:
     def __init__(
         self,
         policy: ServerPolicy,
-        method: str,
-        rule: AccessRule,
+        method: Method,
         behaviour: Callable[[Any, Any], Any],
         request_type: Any,
         *,
@@ -239,11 +235,10 @@ class _Guard:
     ) -> None:
         self._policy = policy
         self._method = method
-        self._rule = rule
         self._behaviour = behaviour
-        self._parse = partial(parse_request, method, request_type)
+        self._parse = partial(parse_request, method.name, request_type)
         self._many_requests = many_requests
-        self._writes = rule.writes
+        self._writes = method.writes
         self._has_started = False
         self._started_s = time.monotonic()
         self._denial: OrchError | None = None
@@ -325,7 +320,7 @@ class _Guard:
         async def admit(data: bytes) -> Any:
             try:
                 message = await self._parse(data)
-                if self._rule.variants is not None or call.caller.kind is CallerKind.USER:
+                if self._method.variants is not None or call.caller.kind is CallerKind.USER:
                     if self._has_request:
                         self._check_request(call.caller, message)
                     else:
@@ -342,12 +337,12 @@ class _Guard:
 
     async def _admit(self, data: Any, context: Any) -> tuple[Call, Any]:
         """Authorizes the caller and the request, and sets the current call. Returns it with the parsed request."""
-        call = Call(self._method, ANONYMOUS)
+        call = Call(self._method.name, ANONYMOUS)
         _current.set(call)
         try:
             call.caller = peer = peer_of(context)  # named in the audit log if it tries to impersonate someone
             call.caller = caller_of(context)
-            if not self._method.startswith(_LONG_LIVED):
+            if not self._method.long_lived:
                 await self._policy.admit_certificate(peer)
                 await self._policy.admit_certificate(call.caller)
             self._check_caller(call.caller)
@@ -355,7 +350,7 @@ class _Guard:
                 call.caller = replace(call.caller, team=self._policy.resolve_team(call.caller))
             elif call.caller.user_role is UserRole.DEPLOY:
                 raise without_team(call.caller)
-            _require_member(call.caller, self._rule.callers)
+            _require_member(call.caller, self._method.callers)
         except OrchError as error:
             self._writes = True  # denied reads are audited too
             try:
@@ -370,8 +365,8 @@ class _Guard:
             return call, data
         try:
             self._request = request = await self._parse(data)
-            if self._rule.is_write is not None:
-                self._writes = self._rule.is_write(request)
+            if self._method.is_write is not None:
+                self._writes = self._method.is_write(request)
             if self._writes or call.caller.user_role is UserRole.DEPLOY:
                 await self._policy.run_lookups(partial(self._describe_and_check, call))
                 self._check_caller(call.caller)  # it may have been removed while the call waited for its turn
@@ -416,16 +411,16 @@ class _Guard:
                     what, f"node {node_id} was removed from the cluster", advice, denial=Denial.REVOKED
                 )
         manager_id = caller.forwarded_by or (caller.id if caller.kind is CallerKind.MANAGER else "")
-        if manager_id and not self._method.startswith("Raft/") and policy.is_demoted(manager_id):
+        if manager_id and not self._method.name.startswith("Raft/") and policy.is_demoted(manager_id):
             # Nothing has changed, so the client can safely retry with another manager.
             raise Unavailable(what, f"node {manager_id} is no longer a manager", "try another manager")
 
     def _check_request(self, caller: Caller, request: Any) -> None:
         """Checks a request, or one message of a stream, against the table and the caller's scope."""
-        if (variants := self._rule.variants) is not None:
+        if (variants := self._method.variants) is not None:
             _require_member(caller, variants(request))
         if caller.team:
-            self._policy.check_scope(caller, self._method, request)
+            self._policy.check_scope(caller, self._method.name, request)
 
     def _observe(self, call: Call, output: RelayOutput) -> None:
         """Records a relayed call when it starts, since it may last for hours, and when the node reports its outcome."""
@@ -438,7 +433,7 @@ class _Guard:
             self._policy.audit(AuditEntry(call.method, call.caller, self._action(call), "STARTED"))
 
     def _action(self, call: Call) -> AuditAction:
-        return call.action or describe(call.method, self._request, self._policy.find)
+        return call.action or self._method.describe(self._request, self._policy.find)
 
     def _audit(self, call: Call, error: BaseException | None = None) -> None:
         if self._writes or (isinstance(error, OrchError) and error.denial):

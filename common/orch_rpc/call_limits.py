@@ -17,13 +17,14 @@ import grpc
 import grpc.aio
 
 from orch_proto import defaults
-from orch_rpc.access import RULES, category_of
+from orch_rpc.access import category_of
 from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.authentication import peer_of
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.connection_limits import Peer, parse_peer
 from orch_rpc.errors import Denial, InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
+from orch_rpc.methods import method_at
 from orch_rpc.rate_limit import RateLimit
 from orch_rpc.servers import Interceptor
 
@@ -131,7 +132,7 @@ class CallLimits(Interceptor):
         if call.caller.kind in (CallerKind.LOCAL, CallerKind.MANAGER):
             yield requests if streams else call.parse(await _read(call, context))
             return
-        call.is_denied = call.path not in RULES or not category_of(call.caller) & RULES[call.path].callers
+        call.is_denied = not category_of(call.caller) & method_at(call.path).callers
         usage = self._usage.get(owner) or self._usage.setdefault(owner, _Usage())
         if usage.calls >= defaults.CALLS_PER_CERTIFICATE:
             self._refuse(call, Unavailable(call.what, f"{owner} has {usage.calls} open calls", "close some of them"))

@@ -18,12 +18,12 @@ import grpc.aio
 
 from orch_model.compatibility import CLIENT_ADVICE
 from orch_proto import defaults
-from orch_rpc.access import RULES
 from orch_rpc.addresses import Address
 from orch_rpc.authentication import peer_of
 from orch_rpc.callers import CallerKind
 from orch_rpc.channels import COMMON_OPTIONS
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError, Unimplemented
+from orch_rpc.methods import METHODS
 from orch_support import loggers
 
 # The class is generic in the type stubs but not at run time.
@@ -137,7 +137,7 @@ class ErrorInterceptor(Interceptor):
         path = str(handler_call_details.method)
         if handler is not None:
             mapper = _ErrorMapper(path, self._observer)
-        elif path.startswith("/orch.") and path not in RULES:
+        elif path.startswith("/orch.") and path not in METHODS:
             handler = grpc.stream_unary_rpc_method_handler(_refuse_unknown_call)  # on the wire, every call is a stream
             mapper = _ErrorMapper(path, _ignore_call)  # callers must not invent labels for metrics
         else:

@@ -28,8 +28,9 @@ from fuzz.stall_meter import MeteredLoop, not_counted
 from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall
-from orch_rpc.access import RULES, Callers
+from orch_rpc.access import Callers
 from orch_rpc.errors import InvalidArgument
+from orch_rpc.methods import METHODS
 from orch_support import loggers
 from orch_support.memory import limit_collections
 from request_fields import FieldPath, field_paths, holder_of, request_types
@@ -214,7 +215,7 @@ def roles_for(case: Case, *, every_role: bool) -> list[Callers]:
     """Returns all roles, or one that may call the method and one of any kind. They differ from value to value."""
     if every_role:
         return list(ROLES)
-    allowed = [role for role in ROLES if role in RULES[f"/orch.v1.{case.method}"].callers]
+    allowed = [role for role in ROLES if role in METHODS[f"/orch.v1.{case.method}"].callers]
     if Callers.WORKER in allowed and not case.method.startswith("CA/"):
         allowed = [Callers.WORKER]  # the others cannot act for the worker
     number = zlib.crc32(f"role of {case}".encode())

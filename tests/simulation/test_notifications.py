@@ -10,8 +10,8 @@ from orch_consensus.errors import DatastoreFull
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Notifications
 from orch_proto.types_pb2 import OBJECT_KIND_NOTIFICATIONS
-from orch_rpc.actions import describe
 from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound
+from orch_rpc.methods import method_named
 from simulation.notification_rig import BAD, GOOD, outside_of_cluster
 from simulation.virtual_time import run
 
@@ -132,8 +132,8 @@ def test_urls_are_masked_and_no_call_returns_them() -> None:
                 with pytest.raises((InvalidArgument, AlreadyExists, NotFound)) as caught:
                     await refused
                 said.append(str(caught.value))
-            said.append(str(describe("Control/AddDestination", control.AddDestinationRequest(url=GOOD))))
-            said.append(str(describe("Control/RemoveDestination", control.DestinationRequest(name=GOOD))))
+            said.append(str(method_named("Control/AddDestination").describe(control.AddDestinationRequest(url=GOOD))))
+            said.append(str(method_named("Control/RemoveDestination").describe(control.DestinationRequest(name=GOOD))))
             assert "secret" not in "".join(said)
             kinds = {
                 event.kind async for event in outside.cluster.manager.control._events.events(control.EventsRequest())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
 from orch_model.access.teams import TeamsByName, name_owner
 from orch_model.labels import NAMESPACE_LABEL
@@ -16,20 +16,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_IMAGE, OBJECT_KIND_VOLUME
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import PermissionDenied
-
-#: The handlers of these methods find only the team's objects.
-_SCOPED_METHODS: Final = frozenset(
-    {
-        "Daemon/NodeInfo",
-        "Daemon/ContainerEvents",
-        "Control/Get",
-        "Control/List",
-        "Control/Watch",
-        "Control/Logs",
-        "Control/Exec",
-        "Control/ReportRefusal",
-    }
-)
+from orch_rpc.methods import method_named
 
 
 def check_local_scope(caller: Caller, method: str, request: Any) -> None:
@@ -40,7 +27,7 @@ def check_local_scope(caller: Caller, method: str, request: Any) -> None:
     """
     reads_node = method == "Control/CallNodes" and request.call.WhichOneof("call") in READ_ONLY_CALLS
     names_image = method == "Control/Exec" and request.start.task_call.HasField("image_commit")
-    if names_image or (method not in _SCOPED_METHODS and not reads_node):
+    if names_image or (not method_named(method).teams_on_worker and not reads_node):
         raise PermissionDenied(f"cannot serve {method} on a worker", f"{caller} is limited to a team", "use a manager")
 
 

@@ -22,32 +22,12 @@ from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, List
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import Cancelled, OutcomeUnknown, Unavailable
+from orch_rpc.methods import method_at
 from orch_rpc.tls_failures import explain_connection, never_connected
 from orch_support.cancellation import CancellationGuard
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
 PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
-_READS: Final = frozenset(
-    {
-        "Get",
-        "List",
-        "ClusterInfo",
-        "PlanStack",
-        "PlanScale",
-        "PlanUpdate",
-        "DiffStack",
-        "ListTraffic",
-        "RootStatus",
-        "AuditLog",
-        "NodeInfo",
-        "PageAddress",
-        "CheckSessions",
-        "ListUsers",
-        "ListLogins",
-        "ListDestinations",
-        "GetUnlockKey",
-    }
-)
 #: After this many missed probes, calls that can fail over are cancelled. Other calls send a notice.
 _MISSES_SUSPECT: Final = 2
 #: After this many missed probes, all calls are cancelled.
@@ -83,10 +63,10 @@ def probe_request(*, stale: bool = False) -> ListRequest:
 
 
 def _is_read(path: str, request: object) -> bool:
-    """Returns whether a call is safe to repeat. ``path`` ends with the name of the method."""
+    """Returns whether a call is safe to repeat."""
     if isinstance(request, CallNodesRequest):
         return request.call.WhichOneof("call") in READ_ONLY_CALLS
-    return path.rpartition("/")[2] in _READS
+    return method_at(path).retried
 
 
 async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:

@@ -1,7 +1,7 @@
 """Authorises the requests of a team's members: they create, change and enter only the team's objects.
 
 What those objects may use does not depend on the caller, and `admission.allowance` checks it.
-Methods without a check here are denied.
+The `scope` in a method's row says whether it needs a check. If that check is missing here, the call is denied.
 
 Each check resolves references exactly as its handler does. Handlers that resolve them later use `check_again`.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextvars
 import shlex
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.ownership import not_shared, out_of_scope
@@ -29,36 +29,9 @@ from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
+from orch_rpc.methods import Scope, method_named
 
 _Result = TypeVar("_Result")
-#: The handlers of these methods return only visible objects (see `ownership`).
-_FILTERED: Final = (
-    "Control/Get",
-    "Control/List",
-    "Control/Watch",
-    "Control/Events",
-    "Control/ObjectEvents",
-    "Control/ListLogins",
-    "Control/ListTeams",
-    "Control/ListTraffic",
-    "Control/Rebalance",
-)
-#: These methods do not access objects that belong to a stack.
-_UNSCOPED: Final = (
-    "Control/ClusterInfo",
-    "Control/ReportRefusal",
-    "Control/SendToNode",
-    "CA/GetRootCertificate",
-    "CA/RootStatus",
-    "CA/PageAddress",
-    "CA/IssueSignInCode",
-    "CA/SignIn",
-    "CA/CheckSessions",
-    "CA/SignOut",
-    "grpc.health.v1.Health/Check",
-    "grpc.health.v1.Health/List",
-    "grpc.health.v1.Health/Watch",
-)
 
 
 def check_again(reader: StoreReader, request: Any) -> None:
@@ -88,23 +61,20 @@ class TeamScope:
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
-        self._checks: dict[str, Callable[[str, Any], None]] = {
-            **dict.fromkeys((*_FILTERED, *_UNSCOPED), lambda _team, _request: None),
-            "Control/ApplyStack": self._apply,
-            "Control/PlanStack": self._apply,
-            "Control/DiffStack": self._named_stack,
-            "Control/RemoveStack": self._named_stack,
-            "Control/Create": self._create,
-            "Control/Update": self._update,
-            "Control/Remove": self._remove,
-            "Control/RemoveLogin": self._remove_login,
-            "Control/ScaleServices": self._scale,
-            "Control/PlanScale": self._scale,
-            "Control/PlanUpdate": self._update,
-            "Control/CallNodes": self._call_nodes,
-            "Control/TransferVolume": self._transfer_volume,
-            "Control/Logs": self._logs,
-            "Control/Exec": self._exec,
+        #: By the type of the request, so that a write and its plan share one check.
+        self._checks: dict[type, Callable[[str, Any], None]] = {
+            control.ApplyStackRequest: self._apply,
+            control.DiffStackRequest: self._named_stack,
+            control.RemoveStackRequest: self._named_stack,
+            control.CreateRequest: self._create,
+            control.UpdateRequest: self._update,
+            control.RemoveRequest: self._remove,
+            control.RemoveLoginRequest: self._remove_login,
+            control.ScaleServicesRequest: self._scale,
+            control.CallNodesRequest: self._call_nodes,
+            control.TransferVolumeRequest: self._transfer_volume,
+            control.LogsRequest: self._logs,
+            control.ExecRequest: self._exec,
         }
 
     def __call__(self, caller: Caller, method: str, request: Any) -> None:
@@ -113,10 +83,12 @@ class TeamScope:
         Raises:
             PermissionDenied: the request is out of scope, or teams may not call the method.
         """
-        check = self._checks.get(method)
-        if check is None:
+        scope = method_named(method).scope
+        check = self._checks.get(type(request))
+        if scope is Scope.CHECKED and check is not None:
+            check(caller.team, request)
+        elif scope not in (Scope.FILTERED, Scope.UNOWNED):
             raise PermissionDenied(f"cannot serve {method}", f"{caller} is limited to a team", "ask an admin")
-        check(caller.team, request)
         for setting in escalations(request):
             why, advice = f"it requests {setting}, which no team may", "ask an admin to do it, or leave that out"
             raise PermissionDenied(f"cannot serve {method}", why, advice, denial=Denial.PRIVILEGES)

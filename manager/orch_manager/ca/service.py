@@ -57,7 +57,7 @@ _USER_ROLES: Final = {
 
 
 class CAService(PageSessionService, CAServicer):
-    """The servicer that issues certificates and join tokens. `orch_rpc.access` has already authorised each call.
+    """The servicer that issues certificates and join tokens. The interceptor has already authorised each call.
 
     Args:
         store: the cluster state.

@@ -16,11 +16,11 @@ import grpc.aio
 
 from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.leader import LeaderTracker
-from orch_manager.forwarding.methods import Method
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.authentication import caller_of
 from orch_rpc.errors import OutcomeUnknown, Unavailable, from_status
+from orch_rpc.methods import Method
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected
 from orch_support import loggers
@@ -156,7 +156,7 @@ class Forwarder:
             if not moved.done() or (task is not None and task.cancelling()):
                 raise
             what, reason = f"lost contact with the leader at {found.address}", "another manager has taken over"
-            if method.repeatable:
+            if not method.writes:
                 raise Unavailable(what, reason, "repeat the command") from None
             raise OutcomeUnknown(what, reason, "check the state before repeating the command") from None
         except grpc.aio.AioRpcError as error:
@@ -200,7 +200,7 @@ class Forwarder:
             _RetryableError: the call was read-only.
             OutcomeUnknown: the write may have been applied.
         """
-        if method.repeatable:
+        if not method.writes:
             raise _RetryableError(why)
         raise OutcomeUnknown(
             _failure_summary(method),
@@ -214,4 +214,4 @@ def _bounded(wait_s: float, remaining_s: float | None) -> float:
 
 
 def _failure_summary(method: Method) -> str:
-    return f"cannot forward {method.path.rpartition('/')[2]} to the leader"
+    return f"cannot forward {method.short_name} to the leader"

@@ -16,8 +16,8 @@ from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.leader_check import LeaderCheck
-from orch_manager.forwarding.methods import METHODS, Method, ServedBy
 from orch_rpc.callers import FORWARDED_CALLER_KEY
+from orch_rpc.methods import Method, ServedBy, method_at
 from orch_rpc.servers import Interceptor, with_behaviour
 
 _Context = Any
@@ -44,15 +44,15 @@ class ForwardingInterceptor(Interceptor):
     ) -> Any:
         """Returns the handler that serves the call."""
         local = await continuation(handler_call_details)
-        method = METHODS.get(str(handler_call_details.method))
-        if local is None or method is None or method.served_by is ServedBy.HERE:
+        method = method_at(str(handler_call_details.method))
+        if local is None or method.served_by is ServedBy.HERE:
             return local
-        if method.needs_leader_check:
+        if method.served_by is ServedBy.LEADER:
             local = with_behaviour(local, lambda handler: self._leader_check.wrap(method, handler))
         if any(key == FORWARDED_CALLER_KEY for key, _ in handler_call_details.invocation_metadata or ()):
             # Never forward a call twice, or it could loop between two managers.
-            return local if method.streams and self._leader.is_local else _leader_only(local, method, self._leader)
-        if method.streams:
+            return local if _streams(local) and self._leader.is_local else _leader_only(local, method, self._leader)
+        if _streams(local):
             return local if self._leader.is_local else self._forwarded_stream(method)
         return self._unary(local, method) if self._leader.is_local else self._forwarded_unary(local, method)
 
@@ -81,6 +81,10 @@ class ForwardingInterceptor(Interceptor):
         return grpc.stream_stream_rpc_method_handler(handle)
 
 
+def _streams(handler: Any) -> bool:
+    return bool(handler.request_streaming or handler.response_streaming)
+
+
 def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
     async def handle(request: bytes, context: _Context) -> bytes:
         reply = await local.unary_unary(local.request_deserializer(request), context)
@@ -95,7 +99,7 @@ def _leader_only(local: Any, method: Method, leader: LeaderTracker) -> Any:
 
     async def refuse(context: _Context) -> None:
         context.set_trailing_metadata(((NOT_LEADER_KEY, "1"),))
-        raise LeaderRequired(f"cannot serve {method.path.rpartition('/')[2]}")
+        raise LeaderRequired(f"cannot serve {method.short_name}")
 
     async def handle(request: Any, context: _Context) -> Any:
         if not leader.is_local:
@@ -110,7 +114,7 @@ def _leader_only(local: Any, method: Method, leader: LeaderTracker) -> Any:
         await refuse(context)
         yield b""
 
-    if method.streams:
+    if _streams(local):
         return grpc.stream_stream_rpc_method_handler(handle_stream)
     return grpc.unary_unary_rpc_method_handler(
         handle, request_deserializer=local.request_deserializer, response_serializer=local.response_serializer

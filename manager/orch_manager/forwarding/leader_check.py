@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from orch_consensus.engine import EngineStatus, Role
 from orch_manager.errors import LeaderRequired, translate_errors
-from orch_manager.forwarding.methods import Method
 from orch_manager.store.writes import observed_writes
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
+from orch_rpc.methods import Method
 
 _Handler = Callable[[Any, Any], Awaitable[Any]]
 #: Errors that do not depend on the stored state.
@@ -60,7 +60,7 @@ class LeaderCheck:
             LeaderRequired: it has lost leadership.
             Unavailable: no quorum responded.
         """
-        what = f"cannot serve {method.path.rpartition('/')[2]}"
+        what = f"cannot serve {method.short_name}"
         with translate_errors(what):
             await self._read_barrier()
         status = self._status()

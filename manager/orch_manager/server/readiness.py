@@ -19,17 +19,10 @@ from orch_proto.objects_pb2 import Cluster
 from orch_rpc.authentication import caller_of
 from orch_rpc.authorization import wait_for_first_request
 from orch_rpc.errors import Unavailable
+from orch_rpc.methods import method_at
 from orch_rpc.servers import Interceptor
 from orch_support.state_files import write_file
 
-#: The calls through which a manager gets its state, or reports that it has none.
-_STATELESS_CALLS: Final = (
-    "/orch.v1.Raft/Stream",
-    "/orch.v1.Raft/Snapshot",
-    "/orch.v1.Raft/Probe",
-    "/orch.v1.Control/ClusterInfo",
-    "/grpc.health.v1.",
-)
 _POLL_S: Final = 0.02
 _REPORT_S: Final = 0.5
 
@@ -59,7 +52,7 @@ class StateRequired(Interceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
         """Returns the handler that serves the call."""
-        if str(handler_call_details.method).startswith(_STATELESS_CALLS) or await wait_for_state(self._store):
+        if method_at(str(handler_call_details.method)).without_state or await wait_for_state(self._store):
             return await continuation(handler_call_details)
         return grpc.stream_unary_rpc_method_handler(self._refuse)  # on the wire, every call is a stream
 

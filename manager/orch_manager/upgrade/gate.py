@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import grpc
 
-from orch_manager.forwarding.methods import METHODS, ServedBy
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade.converter import Converter
@@ -23,29 +22,17 @@ from orch_proto.specs_pb2 import ClusterSpec
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
 from orch_rpc.authorization import wait_for_first_request
 from orch_rpc.errors import FailedPrecondition
+from orch_rpc.methods import ServedBy, method_at
 from orch_rpc.servers import Interceptor, with_behaviour
 
 _CONVERSION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000
-#: The leader's writes that go on. They must work on the old form of the state, and must not write the new one.
-_OPEN_METHODS: Final = (
-    # To renew certificates, and to replace a manager.
-    "CA/IssueNodeCertificate",
-    "CA/JoinTokens",
-    "Raft/Join",
-    # To look around.
-    "CA/IssueSignInCode",
-    "CA/SignIn",
-    "CA/SignOut",
-    "Control/Exec",
-    # A stolen certificate cannot wait.
-    "CA/RemoveUser",
-)
 
 
 def is_paused(path: str, request: object, cluster: Cluster) -> bool:
-    """Returns whether a call must wait for the conversion. A new write does, unless it is listed here."""
-    method = METHODS.get(path)
-    if method is None or method.served_by is ServedBy.HERE or method.repeatable or path.endswith(_OPEN_METHODS):
+    """Returns whether a call must wait for the conversion. A new write does, unless its row has `during_upgrade`."""
+    method = method_at(path)
+    is_leader_write = method.writes and method.served_by is not ServedBy.HERE
+    if not is_leader_write or method.during_upgrade:
         return False
     if isinstance(request, CallNodesRequest):
         return request.call.WhichOneof("call") not in READ_ONLY_CALLS

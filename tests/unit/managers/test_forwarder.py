@@ -18,10 +18,10 @@ from orch_manager.clock import SystemClock
 from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
 from orch_manager.forwarding.leader import LeaderTracker
-from orch_manager.forwarding.methods import METHODS
 from orch_raft.quorum import MajorityQuorum
 from orch_rpc.addresses import Address
 from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable
+from orch_rpc.methods import METHODS
 
 WRITE = METHODS["/orch.v1.Control/Create"]
 READ = METHODS["/orch.v1.Control/PlanStack"]

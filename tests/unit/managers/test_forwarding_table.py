@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from orch_manager.forwarding import methods
-from orch_proto import ca_pb2, control_pb2, dispatcher_pb2, raft_pb2
+from orch_proto import ca_pb2, control_pb2, daemon_pb2, dispatcher_pb2, raft_pb2
+from orch_rpc import methods
 
 
 def test_table_covers_every_method() -> None:
-    """The table lists exactly the methods that a manager serves."""
+    """The table lists exactly the methods of the protocol, each once."""
     contract = {
         f"/{service.full_name}/{method.name}"
-        for file in (control_pb2, dispatcher_pb2, ca_pb2, raft_pb2)
+        for file in (control_pb2, daemon_pb2, dispatcher_pb2, ca_pb2, raft_pb2)
         for service in file.DESCRIPTOR.services_by_name.values()
         for method in service.methods
     }
-    assert set(methods.METHODS) == contract
-    listed = [*methods._HERE, *methods._LEADER_READS, *methods._LEADER_WRITES]
-    assert len(listed) == len(set(listed)) == len(contract)
+    assert {path for path in methods.METHODS if path.startswith("/orch.")} == contract
+    assert len(methods._ROWS) == len(methods.METHODS)
 
 
 def test_writes_are_not_retried() -> None:
@@ -26,7 +25,8 @@ def test_writes_are_not_retried() -> None:
             # It writes nothing, and its private key must stay on the host.
             assert method.served_by is methods.ServedBy.HERE
         elif "/Plan" in path:
-            assert method.repeatable, path
+            assert not method.writes, path
         elif any(word in path for word in ("Apply", "Create", "Update", "Remove", "Scale", "Issue", "Rotate", "Exec")):
-            assert not method.repeatable, path
-            assert method.served_by is methods.ServedBy.LEADER, path
+            assert method.writes, path
+            assert not method.retried, path
+            assert method.served_by is not methods.ServedBy.HERE, path

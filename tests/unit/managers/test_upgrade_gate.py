@@ -16,7 +16,6 @@ import pytest
 import orch
 from orch_agent.daemon import certificate_renewal
 from orch_manager.api.service import ControlService
-from orch_manager.forwarding.methods import METHODS, ServedBy
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.server.startup import StartupOptions, prepare_state
 from orch_manager.store.snapshot import read_snapshot
@@ -39,6 +38,7 @@ from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening, unix_channel
 from orch_rpc.errors import from_status, rpc_errors
 from orch_rpc.identity import IdentitySource
+from orch_rpc.methods import METHODS, ServedBy
 from orch_rpc.tls import joining_channel, manager_channel
 from orch_rpc.tokens import JoinToken
 from unit.managers.manager_cluster import managers, raises_with, write

@@ -8,16 +8,17 @@ from typing import Any
 
 import pytest
 
-from orch_agent.local_control.scope import _SCOPED_METHODS
 from orch_manager.authorization.scope import TeamScope
 from orch_manager.store.tables import State
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import NodeCall, RelayCall
-from orch_rpc.access import RULES, Callers
+from orch_rpc.access import Callers
 from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import PermissionDenied, rpc_errors
+from orch_rpc.methods import METHODS, Scope
+from request_fields import request_types
 from unit.trust.authorization_rig import AuthorizationHarness, with_harness
 
 pytestmark = pytest.mark.slow
@@ -78,8 +79,11 @@ def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
 
 def test_every_method_for_deployers_has_a_scope_check() -> None:
     """The published table and the scope checks agree on what a deployer can call."""
-    paths = (path for path, rule in RULES.items() if rule.callers & Callers.DEPLOY)
-    assert {path[1:].removeprefix("orch.v1.") for path in paths} == {*TeamScope(State())._checks, *_SCOPED_METHODS}
+    for method in METHODS.values():
+        has_scope = method.scope is not Scope.DENIED or method.teams_on_worker
+        assert has_scope == (Callers.DEPLOY in method.callers), method.name
+    checked = {request_types()[method.name] for method in METHODS.values() if method.scope is Scope.CHECKED}
+    assert checked == set(TeamScope(State())._checks)
 
 
 def test_a_later_message_is_checked_too(tmp_path: Path) -> None:

@@ -13,9 +13,8 @@ from orch_gateway.backend import describe_request
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Secret, Service
-from orch_rpc.access import RULES
-from orch_rpc.actions import ACTIONS, describe
 from orch_rpc.errors import Denial
+from orch_rpc.methods import METHODS, method_named
 from request_fields import request_types
 
 NODE = {"annotations": {"name": "node-2"}, "desired_role": "NODE_ROLE_WORKER"}
@@ -61,19 +60,17 @@ def update(kind: str, spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
 def test_requests_are_described_in_words(method: str, request_fields: dict[str, Any], expected: str) -> None:
     """IDs become names, and an update is named for what it changes."""
     request = ParseDict(request_fields, request_types()[f"Control/{method}"]())
-    assert describe(f"Control/{method}", request, lambda kind, _reference: STORED[kind]).text == expected
+    assert method_named(f"Control/{method}").describe(request, lambda kind, _reference: STORED[kind]).text == expected
 
 
 def test_every_method_and_node_call_has_a_description() -> None:
     """A new method or kind of call needs words too. A request that is missing or damaged is still described."""
-    methods = {path.removeprefix("/").removeprefix("orch.v1.") for path in RULES}
-    assert methods == set(ACTIONS)
-    for method in methods:
-        assert describe(method, request_types().get(method, HealthCheckRequest)()).text
-    for kind in RULES["/orch.v1.Control/CallNodes"].variants.callers:  # type: ignore[union-attr]
+    for method in (row.name for row in METHODS.values()):
+        assert method_named(method).describe(request_types().get(method, HealthCheckRequest)()).text
+    for kind in METHODS["/orch.v1.Control/CallNodes"].variants.callers:  # type: ignore[union-attr]
         request = control.CallNodesRequest()
         getattr(request.call, kind).SetInParent()
-        assert "send a request" not in describe("Control/CallNodes", request).text
+        assert "send a request" not in method_named("Control/CallNodes").describe(request).text
 
 
 def test_docker_requests_are_described_in_words() -> None:

@@ -13,10 +13,11 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import ImageRemoveCall, NodeCall, VolumeListCall
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.access import RULES, Callers
+from orch_rpc.access import Callers
 from orch_rpc.callers import FORWARDED_CALLER_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.errors import PermissionDenied, Unauthenticated, Unavailable
+from orch_rpc.methods import METHODS
 from unit.trust import contract
 from unit.trust.authorization_rig import AuthorizationHarness, with_harness
 from unit.trust.servers import TestCluster
@@ -24,7 +25,7 @@ from unit.trust.servers import TestCluster
 
 def test_every_rpc_method_is_in_the_table() -> None:
     """The access table lists exactly the methods that the protocol defines."""
-    ours = {path for path in RULES if path.startswith("/orch.v1.")}
+    ours = {path for path in METHODS if path.startswith("/orch.v1.")}
     assert ours == set(contract.methods())
 
 
@@ -33,7 +34,7 @@ def test_each_kind_of_caller_may_call_exactly_what_the_table_says(tmp_path: Path
 
     async def scenario(harness: AuthorizationHarness) -> None:
         for path in contract.methods():
-            rule = RULES[path]
+            rule = METHODS[path]
             for who in (*harness.identities, Callers.LOCAL):
                 allowed = rule.callers
                 if rule.variants is not None:
@@ -68,7 +69,7 @@ def test_each_kind_of_caller_may_call_exactly_what_the_table_says(tmp_path: Path
 )
 def test_the_table_denies_sensitive_methods(path: str, who: Callers) -> None:
     """Workers cannot read objects, readers cannot write, deployers cannot grant access, and only managers use Raft."""
-    assert not who & RULES[path].callers
+    assert not who & METHODS[path].callers
 
 
 def test_access_can_depend_on_the_request(tmp_path: Path) -> None:

@@ -1,0 +1,341 @@
+"""One row for each RPC method: who may call it, who serves it, whether it is retried, and how it is audited.
+
+A method without a row is denied, and every option that a row leaves out has the cautious value.
+Clients read this table too, so it must not import the certificate library or any server code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Final
+
+from orch_model.nodes import READ_ONLY_CALLS
+from orch_rpc import access, actions
+from orch_rpc.access import Callers, Variants
+
+
+class ServedBy(Enum):
+    """Who serves a method. A follower forwards all but the first kind."""
+
+    #: The server that receives the call. A read barrier makes a follower's reads as current as the leader's.
+    HERE = auto()
+    #: The leader, from its store. If it has written nothing, it confirms its leadership before it responds.
+    LEADER = auto()
+    #: The leader, but the response comes from elsewhere, such as nodes or Raft's membership, and needs no confirmation.
+    VIA_LEADER = auto()
+
+
+class Scope(Enum):
+    """How a manager keeps the members of a team to its objects."""
+
+    #: They cannot call the method.
+    DENIED = auto()
+    #: `TeamScope` checks the objects that the request names.
+    CHECKED = auto()
+    #: The handler finds only the objects that they may see.
+    FILTERED = auto()
+    #: The method touches no object that belongs to a stack.
+    UNOWNED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """The rules for one RPC method."""
+
+    #: For example "Control/Get". Only a service that is not orch's own has its package in the name.
+    name: str
+    #: Who may call the method.
+    callers: Callers
+    #: The text for the audit log (see `actions.from_template`), or a function that finds it.
+    action: str | actions.Describer
+    served_by: ServedBy
+    scope: Scope = Scope.DENIED
+    _: KW_ONLY
+    #: It changes state. Every call is audited, and a follower never repeats one that may have reached the leader.
+    writes: bool
+    #: Overrides `writes` for the audit log, based on the content of the request.
+    is_write: Callable[[Any], bool] | None = None
+    #: Further restrictions on callers that depend on the content of the request.
+    variants: Variants | None = None
+    #: A client repeats the call if it loses its manager. This does not apply to streams.
+    retried: bool = False
+    #: The daemon's own handler finds only a team's objects, so its members need no manager for the call.
+    teams_on_worker: bool = False
+    #: This write goes on until an upgrade has converted the state. It must work on the old form, and not write the new.
+    during_upgrade: bool = False
+    #: A manager with an empty store serves it. Through such calls it gets its state, or reports that it has none.
+    without_state: bool = False
+    #: Nodes call it on long-lived connections, which keep the certificate that they were opened with.
+    long_lived: bool = False
+    #: The manager that took the call answers it even after another has become the leader.
+    outlasts_leadership: bool = False
+
+    @property
+    def path(self) -> str:
+        """The gRPC path, such as "/orch.v1.Control/Get"."""
+        return f"/{self.name}" if "." in self.name else f"/orch.v1.{self.name}"
+
+    @property
+    def short_name(self) -> str:
+        """The name without its service, such as "Get"."""
+        return self.name.rpartition("/")[2]
+
+    def describe(self, request: Any, find: actions.Finder = actions.find_nothing) -> actions.AuditAction:
+        """Describes a call by its request, or by the first message of its stream."""
+        if isinstance(self.action, str):
+            return actions.from_template(self.action, request)
+        return self.action(request, find)
+
+
+_read: Final = partial(Method, writes=False)
+_write: Final = partial(Method, writes=True)
+_HERE: Final = ServedBy.HERE
+_LEADER: Final = ServedBy.LEADER
+_VIA_LEADER: Final = ServedBy.VIA_LEADER
+
+_ROWS: Final = (
+    # ---- Control -------------------------------------------------------------------------------------
+    _write("Control/ApplyStack", Callers.DEPLOYERS, actions.apply, _LEADER, Scope.CHECKED),
+    _read("Control/PlanStack", Callers.READERS, "plan [stack {0.spec.name}]", _LEADER, Scope.CHECKED, retried=True),
+    _read(
+        "Control/DiffStack",
+        Callers.READERS,
+        "compare versions of [stack {0.name}]",
+        _LEADER,
+        Scope.CHECKED,
+        retried=True,
+    ),
+    _write("Control/RemoveStack", Callers.DEPLOYERS, "remove [stack {0.name}]", _LEADER, Scope.CHECKED),
+    _read("Control/Get", Callers.READERS, actions.get, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True),
+    _read(
+        "Control/List", Callers.READERS, actions.list_objects, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True
+    ),
+    _write("Control/Create", Callers.DEPLOYERS, actions.create, _LEADER, Scope.CHECKED, variants=access.CREATED_KINDS),
+    _write("Control/Update", Callers.DEPLOYERS, actions.update, _LEADER, Scope.CHECKED, variants=access.UPDATED_KINDS),
+    _write("Control/Remove", Callers.DEPLOYERS, actions.remove, _LEADER, Scope.CHECKED, variants=access.REMOVED_KINDS),
+    _write("Control/ScaleServices", Callers.DEPLOYERS, actions.scale, _LEADER, Scope.CHECKED),
+    _write("Control/Rebalance", Callers.DEPLOYERS, actions.rebalance, _LEADER, Scope.FILTERED),
+    _read("Control/PlanScale", Callers.DEPLOYERS, actions.plan_scale, _LEADER, Scope.CHECKED, retried=True),
+    _read(
+        "Control/PlanUpdate",
+        Callers.DEPLOYERS,
+        actions.plan_update,
+        _LEADER,
+        Scope.CHECKED,
+        variants=access.UPDATED_KINDS,
+        retried=True,
+    ),
+    _write("Control/SetTeam", Callers.ADMINS, actions.set_team, _LEADER),
+    _read("Control/ListTeams", Callers.READERS, "list the teams", _HERE, Scope.FILTERED),
+    _write("Control/RemoveTeam", Callers.ADMINS, "remove [team {0.name}]", _LEADER),
+    _read("Control/Watch", Callers.READERS, "watch for changes", _HERE, Scope.FILTERED, teams_on_worker=True),
+    _read("Control/Events", Callers.READERS, "read the events", _HERE, Scope.FILTERED),
+    _read("Control/ObjectEvents", Callers.READERS, "read the events", _HERE, Scope.FILTERED),
+    _read("Control/AuditLog", Callers.ADMINS, "read the audit log", _HERE, retried=True),
+    # The handler writes the audit record.
+    _read("Control/ReportRefusal", Callers.PEOPLE, actions.report_refusal, _HERE, Scope.UNOWNED, teams_on_worker=True),
+    # Fetches the leader's view itself, and falls back to the local view.
+    _read(
+        "Control/ClusterInfo",
+        Callers.READERS,
+        "show the cluster's status",
+        _HERE,
+        Scope.UNOWNED,
+        retried=True,
+        without_state=True,
+    ),
+    # These two change nothing, but they hand out keys, so they are audited.
+    _write("Control/Backup", Callers.ADMINS, "back up the cluster, keys and secrets included", _HERE),
+    _write("Control/GetUnlockKey", Callers.ADMINS, "show the unlock key", _HERE, retried=True),
+    _write("Control/UnlockKey", Callers.ADMINS, actions.unlock_key, _LEADER),
+    _write("Control/Migrate", Callers.ADMINS, actions.migrate, _VIA_LEADER, outlasts_leadership=True),
+    _write("Control/SetLogin", Callers.ADMINS, "store the cluster's login for [registry {0.login.registry}]", _LEADER),
+    _read("Control/ListLogins", Callers.READERS, "list the registry logins", _HERE, Scope.FILTERED, retried=True),
+    _write("Control/RemoveLogin", Callers.DEPLOYERS, actions.remove_login, _LEADER, Scope.CHECKED),
+    _write(
+        "Control/AddDestination", Callers.ADMINS, actions.on_destination("add", "a notification destination"), _LEADER
+    ),
+    _read("Control/ListDestinations", Callers.ADMINS, "list the notification destinations", _LEADER, retried=True),
+    _write(
+        "Control/RemoveDestination",
+        Callers.ADMINS,
+        actions.on_destination("remove", "a notification destination"),
+        _LEADER,
+    ),
+    _write(
+        "Control/TestDestinations",
+        Callers.ADMINS,
+        actions.on_destination("test", "the notification destinations"),
+        _VIA_LEADER,
+    ),
+    _read(
+        "Control/ListTraffic", Callers.READERS, "show the requests of routes", _VIA_LEADER, Scope.FILTERED, retried=True
+    ),
+    # These five need the leader's agent sessions, and some of them remove images or volumes.
+    _write(
+        "Control/CallNodes",
+        Callers.READERS,
+        actions.call_nodes,
+        _VIA_LEADER,
+        Scope.CHECKED,
+        variants=access.NODE_CALLS,
+        is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
+    ),
+    _read("Control/Logs", Callers.READERS, actions.logs, _VIA_LEADER, Scope.CHECKED, teams_on_worker=True),
+    # Users must be able to look around during an upgrade.
+    _write(
+        "Control/Exec",
+        Callers.DEPLOYERS,
+        actions.enter_task,
+        _VIA_LEADER,
+        Scope.CHECKED,
+        variants=access.TASK_RELAYS,
+        teams_on_worker=True,
+        during_upgrade=True,
+    ),
+    _write(
+        "Control/SendToNode",
+        Callers.DEPLOYERS,
+        actions.send_to_node,
+        _VIA_LEADER,
+        Scope.UNOWNED,
+        variants=access.NODE_RELAYS,
+    ),
+    _write(
+        "Control/TransferVolume",
+        Callers.DEPLOYERS,
+        actions.transfer_volume,
+        _VIA_LEADER,
+        Scope.CHECKED,
+        variants=access.VOLUME_TRANSFERS,
+    ),
+    # ---- CA ------------------------------------------------------------------------------------------
+    # Every manager has the root certificate, which a joining node verifies against its token.
+    _read(
+        "CA/GetRootCertificate",
+        Callers.ANONYMOUS | Callers.AUTHENTICATED,
+        "read the root certificate",
+        _HERE,
+        Scope.UNOWNED,
+    ),
+    # Certificates must be renewed during an upgrade too, and a manager may need replacing.
+    _write(
+        "CA/IssueNodeCertificate",
+        Callers.ANONYMOUS | Callers.NODES,
+        actions.node_certificate,
+        _LEADER,
+        during_upgrade=True,
+    ),
+    _write("CA/IssueUserCertificate", Callers.ADMINS, actions.add_user, _LEADER),
+    _read("CA/ListUsers", Callers.ADMINS, "list the users", _LEADER, retried=True),
+    # A stolen certificate cannot wait for an upgrade.
+    _write("CA/RemoveUser", Callers.ADMINS, "remove [user {0.user}]", _LEADER, during_upgrade=True),
+    # The response contains a private key, which must not leave the host.
+    _read("CA/IssueServerCertificate", Callers.LOCAL, "issue a server certificate", _HERE),
+    _read("CA/PageAddress", Callers.PEOPLE, "show the address of the web page", _HERE, Scope.UNOWNED, retried=True),
+    # Users must be able to sign in and look around during an upgrade.
+    _write(
+        "CA/IssueSignInCode",
+        Callers.PEOPLE,
+        actions.sign_in_code,
+        _LEADER,
+        Scope.UNOWNED,
+        variants=access.SIGN_IN_CODES,
+        during_upgrade=True,
+    ),
+    # The handlers of these three also keep a user to that user's own sessions.
+    _write("CA/SignIn", Callers.PEOPLE, "sign in", _LEADER, Scope.UNOWNED, during_upgrade=True),
+    _read("CA/CheckSessions", Callers.PEOPLE, "check sessions of the web page", _HERE, Scope.UNOWNED, retried=True),
+    _write("CA/SignOut", Callers.PEOPLE, "sign out", _LEADER, Scope.UNOWNED, during_upgrade=True),
+    # Replacing a manager during an upgrade takes a token, and then Raft/Join.
+    _write("CA/JoinTokens", Callers.ADMINS, actions.join_tokens, _LEADER, during_upgrade=True),
+    _write("CA/RotateRoot", Callers.ADMINS, "rotate the root CA", _LEADER),
+    _read("CA/RootStatus", Callers.READERS, "show the status of the root CA", _LEADER, Scope.UNOWNED, retried=True),
+    # ---- Dispatcher ----------------------------------------------------------------------------------
+    # Agents are redirected to the leader, because their streams must not pass through another manager.
+    _read("Dispatcher/Attach", Callers.AGENTS, "connect as a node", _HERE),
+    # ---- Relay ---------------------------------------------------------------------------------------
+    _read("Relay/Open", Callers.AGENTS, "answer a relayed call", _HERE, long_lived=True),
+    # The handler also checks that the node needs the image.
+    _read("Relay/FetchImage", Callers.AGENTS, "fetch [image {0.reference}] from another node", _HERE, long_lived=True),
+    _read("Relay/WantedImages", Callers.AGENTS, "list the images in use", _HERE, long_lived=True),
+    # The handler also checks that the node is a manager or is running a build for a client.
+    _read("Relay/BuildLogin", Callers.AGENTS, "get the credentials for [image {0.reference}]", _HERE, long_lived=True),
+    # The handler writes the audit record.
+    _read("Relay/ReportNodeRefusal", Callers.AGENTS, "report a refusal", _HERE, long_lived=True),
+    # ---- Raft ----------------------------------------------------------------------------------------
+    _read("Raft/Stream", Callers.MANAGER, "exchange Raft messages", _HERE, without_state=True, long_lived=True),
+    _read("Raft/Snapshot", Callers.MANAGER, "send a Raft snapshot", _HERE, without_state=True, long_lived=True),
+    _write(
+        "Raft/Join", Callers.MANAGER, actions.on_named_node("add {} to the managers"), _VIA_LEADER, during_upgrade=True
+    ),
+    _read("Raft/Probe", Callers.MANAGER, "check a manager's member ID", _HERE, without_state=True),
+    # Audited, because it hands out the sealing key. The handler also checks the node's desired role.
+    # Not forwarded: the key goes only to the manager whose own certificate asks for it.
+    _write("Raft/GetDatastore", Callers.MANAGER, "get access to the datastore", _HERE),
+    # ---- Migration -----------------------------------------------------------------------------------
+    _write(
+        "Migration/Step",
+        Callers.MANAGER,
+        "take part in a migration",
+        _HERE,
+        is_write=lambda request: request.WhichOneof("step") in ("stage", "configure"),
+    ),
+    # ---- Daemon --------------------------------------------------------------------------------------
+    # The daemon listens on a Unix socket only. Users reach it through the gateway (`act_as`).
+    _read("Daemon/NodeInfo", Callers.PEOPLE, "show this node's status", _HERE, retried=True, teams_on_worker=True),
+    _read("Daemon/ContainerEvents", Callers.PEOPLE, "read this node's events", _HERE, teams_on_worker=True),
+    _write("Daemon/InitCluster", Callers.ADMINS, "create a cluster", _HERE),
+    _write("Daemon/JoinCluster", Callers.ADMINS, "join the cluster at {0.remote_address}", _HERE),
+    _write("Daemon/LeaveCluster", Callers.ADMINS, "leave the cluster", _HERE),
+    _write("Daemon/UnlockCluster", Callers.ADMINS, "unlock this manager", _HERE),
+    _write("Daemon/RecoverCluster", Callers.ADMINS, "recover the cluster", _HERE),
+    _write("Daemon/RestoreCluster", Callers.LOCAL, "restore the cluster from a backup", _HERE),
+    _write("Daemon/Shutdown", Callers.LOCAL, "shut down this node", _HERE),
+    # ---- Health --------------------------------------------------------------------------------------
+    _read(
+        "grpc.health.v1.Health/Check",
+        Callers.AUTHENTICATED,
+        "check the server's health",
+        _HERE,
+        Scope.UNOWNED,
+        without_state=True,
+    ),
+    _read(
+        "grpc.health.v1.Health/List",
+        Callers.AUTHENTICATED,
+        "check the server's health",
+        _HERE,
+        Scope.UNOWNED,
+        retried=True,
+        without_state=True,
+    ),
+    _read(
+        "grpc.health.v1.Health/Watch",
+        Callers.AUTHENTICATED,
+        "check the server's health",
+        _HERE,
+        Scope.UNOWNED,
+        without_state=True,
+    ),
+)
+#: By gRPC path.
+METHODS: Final[Mapping[str, Method]] = {method.path: method for method in _ROWS}
+_BY_NAME: Final = {method.name: method for method in _ROWS}
+
+
+def method_at(path: str) -> Method:
+    """Returns the row for a gRPC path, or one that denies everyone."""
+    return METHODS.get(path) or _unlisted(path.removeprefix("/").removeprefix("orch.v1."))
+
+
+def method_named(name: str) -> Method:
+    """Returns the row for a name such as "Control/Get", or one that denies everyone."""
+    return _BY_NAME.get(name) or _unlisted(name)
+
+
+def _unlisted(name: str) -> Method:
+    return _read(name, Callers.NOBODY, f"call {name}", _HERE)
