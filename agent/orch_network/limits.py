@@ -24,7 +24,8 @@ MAX_EXTRA_SUBNETS: Final = 1024
 MAX_ENDPOINTS: Final = 16_384
 #: The maximum number of other nodes.
 MAX_PEERS: Final = 8192
-MAX_VERSION: Final = (1 << 64) - 1
+#: The largest version of a service. The agent starts counting at a random number of 62 bits.
+MAX_VERSION: Final = (1 << 63) - 1
 #: The maximum number of interfaces that a node reports to the manager. A hypervisor can have hundreds.
 MAX_REPORTED_LINKS: Final = 64
 MAX_VNI: Final = (1 << 24) - 1

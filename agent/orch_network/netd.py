@@ -32,7 +32,6 @@ from orch_network.limits import NETWORK_PROCESS
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.server.control import ControlServer, bind_control_socket
 from orch_network.server.controller import NetworkController, NetworkPaths
-from orch_network.server.operations import make_operations
 from orch_network.server.reconcile import (
     PeriodicReconciler,
     Repair,
@@ -77,7 +76,6 @@ class Netd:
     def __init__(self, options: NetworkOptions) -> None:
         self._options = options
         self._counters = Counters()
-        self._remove = False
         self.loop = Loop(self._on_error)
         os.makedirs(options.root, mode=0o700, exist_ok=True)
         self._locks = take_locks(options.root)
@@ -103,8 +101,7 @@ class Netd:
         for repair in reconcile(self.controller):
             self._log_repair(repair)
         PeriodicReconciler(self.controller, self._log_repair).start()
-        operations = make_operations(self.controller, self._shutdown)
-        self._control = ControlServer(self.loop, listener, operations, self._counters)
+        self._control = ControlServer(listener, self.controller)
         self.controller.refill_pool()
 
     def _prepare_node(self) -> None:
@@ -137,22 +134,18 @@ class Netd:
         gc.collect()
         gc.freeze()
         self.loop.run()
-        if self._remove:
+        if self.controller.removes_all_on_exit:
             self._keeper.disable_process(NETWORK_PROCESS)  # a new process would set the node up again
             remove_everything(self.controller)
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(f"{self._options.root}/network.sock")
             self._keeper.drop(_LISTENER)
         self._control.close()
-        self.log("network.stopped", removed=self._remove)
+        self.log("network.stopped", removed=self.controller.removes_all_on_exit)
 
     def _on_keeper_gone(self, _events: int) -> None:
         """Exits because the keeper has died. The next keeper starts a new network process."""
         self.log("network.keeper_lost", WARNING)
-        self.loop.stop()
-
-    def _shutdown(self, remove: bool) -> None:  # noqa: FBT001 - callback signature
-        self._remove = remove
         self.loop.stop()
 
     def _on_firewall_change(self) -> None:

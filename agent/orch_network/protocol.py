@@ -15,14 +15,17 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, is_dataclass, replace
 from enum import StrEnum
 from itertools import filterfalse
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
 
 from orch_network import limits
 from orch_network.errors import BY_KIND, InvalidRequest, NetworkError
-from orch_network.fields import Fields
+from orch_network.fields import Id, IdOrEmpty, PortNumber, ProxyVersion, Text, Value, Version, read
 
 OP_NETWORK_SET = "network_set"
 OP_NETWORK_REMOVE = "network_remove"
@@ -68,20 +71,18 @@ class ForwardingMode(StrEnum):
     ALL = "all"
 
 
-@dataclass(frozen=True, slots=True)
-class DirectSettings:
+class DirectSettings(Value, frozen=True):
     """The driver (``kind``), host interface and mode of a direct network.
 
     ``parent`` can name a VLAN, as in ``eth0.10``.
     """
 
-    kind: str
-    parent: str
-    mode: str
+    kind: Text
+    parent: Text
+    mode: Text
 
 
-@dataclass(frozen=True, slots=True)
-class Network:
+class Network(Value, frozen=True):
     """The desired state of a network on this node.
 
     A network has IPv4 (``subnet``, ``gateway``), IPv6 (``subnet6``, ``gateway6``) or both. The gateway is the router's
@@ -91,21 +92,21 @@ class Network:
     or only to the next higher port if it is ``encrypted``.
     """
 
-    id: str
-    name: str
-    subnet: str
-    gateway: str
+    id: Id
+    name: Text
+    subnet: Text
+    gateway: Text
     internal: bool = False
-    mtu: int = 1500
-    vni: int = 0
-    underlay: str = ""
-    vxlan_port: int = limits.VXLAN_PORT
-    subnet6: str = ""
-    gateway6: str = ""
+    mtu: Annotated[int, Meta(ge=limits.MIN_MTU, le=limits.MAX_MTU)] = 1500
+    vni: Annotated[int, Meta(ge=0, le=limits.MAX_VNI)] = 0
+    underlay: Text = ""
+    vxlan_port: Annotated[int, Meta(ge=1, le=65534)] = limits.VXLAN_PORT
+    subnet6: Text = ""
+    gateway6: Text = ""
     direct: DirectSettings | None = None
     encrypted: bool = False
     #: IPv4 subnets that were added when the network became full. They share ``gateway``.
-    extra_subnets: tuple[str, ...] = ()
+    extra_subnets: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_EXTRA_SUBNETS)] = ()
     #: Whether tasks may connect to `limits.METADATA_ADDRESSES`.
     cloud_metadata: bool = False
     #: Whether tasks are kept from reaching each other and from resolving the network's names.
@@ -117,89 +118,83 @@ class Network:
         return self.vxlan_port + 1
 
 
-@dataclass(frozen=True, slots=True)
-class TaskAddress:
+class TaskAddress(Value, frozen=True):
     """A task's addresses in one network, one per family that the network has."""
 
-    network_id: str
-    address: str
-    address6: str = ""
+    network_id: Id
+    address: Text
+    address6: Text = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Task:
+class Task(Value, frozen=True):
     """The desired state of a task. Its interfaces are eth0, eth1 and so on, in the order of ``networks``.
 
     ``default_network`` carries the default route, and is empty if the task has no networks. Queries for external names
     go to ``resolvers`` from inside the task's namespace, or by default to the node's name servers.
     """
 
-    task_id: str
-    networks: tuple[TaskAddress, ...] = ()
-    default_network: str = ""
-    resolvers: tuple[str, ...] = ()
+    task_id: Id
+    networks: Annotated[tuple[TaskAddress, ...], Meta(max_length=limits.MAX_NETWORKS_PER_TASK)]
+    default_network: IdOrEmpty = ""
+    resolvers: Annotated[tuple[Text, ...], Meta(max_length=limits.DNS_MAX_SERVERS)] = ()
     #: Services of this stack win when several services share a name.
-    stack_id: str = ""
+    stack_id: IdOrEmpty = ""
     #: Whether the task may leave the node only from ports on which nobody else expects clients. A task that sends from
     #: such a port would get a client's next packets as replies. A change applies only to new links.
-    confined: bool = field(default=False, compare=False)
+    confined: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Endpoint:
+class Endpoint(Value, frozen=True):
     """A task of a service on any node. ``aliases`` are the task's own names, such as its hostname."""
 
-    task_id: str
-    slot: int
-    address: str
-    aliases: tuple[str, ...] = ()
-    address6: str = ""
+    task_id: Id
+    slot: Annotated[int, Meta(ge=0, le=1 << 31)]
+    address: Text
+    aliases: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_ALIASES)] = ()
+    address6: Text = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Remote:
+class Remote(Value, frozen=True):
     """The IPv4 or IPv6 address of a remote task, and the underlay address of its node."""
 
-    address: str
-    node: str
-    task_id: str = ""
+    address: Text
+    node: Text
+    task_id: IdOrEmpty = ""
 
 
-@dataclass(frozen=True, slots=True)
-class NamedPort:
+class NamedPort(Value, frozen=True):
     """A named port, such as ``http`` in ``_http._tcp.web``. RFC 2782 calls this name the service."""
 
-    name: str
-    protocol: str
-    number: int
+    name: Text
+    protocol: Text
+    number: PortNumber
 
 
-@dataclass(frozen=True, slots=True)
-class Service:
+class Service(Value, frozen=True):
     """A service on a network. Without a VIP, its name resolves to all endpoints (dnsrr).
 
     ``endpoints`` are the tasks that may receive traffic. ``remotes`` are all tasks on other nodes, including those that
     are starting or stopping. The addresses in ``avoided`` get no new VIP connections while other endpoints exist.
     """
 
-    id: str
-    name: str
-    aliases: tuple[str, ...] = ()
-    vip: str = ""
-    endpoints: tuple[Endpoint, ...] = ()
-    remotes: tuple[Remote, ...] = ()
+    id: Id
+    name: Text
+    aliases: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_ALIASES)] = ()
+    vip: Text = ""
+    endpoints: Annotated[tuple[Endpoint, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
+    remotes: Annotated[tuple[Remote, ...], Meta(max_length=2 * limits.MAX_ENDPOINTS)] = ()
     #: Whether any node may forward connections to its tasks. The network then reaches all peers.
     meshed: bool = False
-    vip6: str = ""
-    ports: tuple[NamedPort, ...] = ()
-    avoided: tuple[str, ...] = ()
-    stack_id: str = ""
+    vip6: Text = ""
+    ports: Annotated[tuple[NamedPort, ...], Meta(max_length=limits.MAX_PORTS)] = ()
+    avoided: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
+    stack_id: IdOrEmpty = ""
     #: Whether the network is only shared with the service's stack, which limits its names (see `dns.zone`).
     guest: bool = False
     #: Tasks that are not healthy yet. Only their own names resolve.
-    starting: tuple[Endpoint, ...] = ()
+    starting: Annotated[tuple[Endpoint, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
     #: Set by the agent with every change, so that it can tell later whether the service is up to date.
-    version: int = 0
+    version: Version = 0
 
     @property
     def task_ids(self) -> set[str]:
@@ -239,12 +234,11 @@ def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
     return [item for item in removed if item not in added], [item for item in added if item not in removed]
 
 
-@dataclass(frozen=True, slots=True)
-class Peer:
+class Peer(Value, frozen=True):
     """The underlay address of another node, and its public key in hexadecimal, if it has one."""
 
-    node: str
-    key: str = ""
+    node: Text
+    key: Text = ""
 
 
 def checksum(items: Iterable[object]) -> int:
@@ -252,16 +246,14 @@ def checksum(items: Iterable[object]) -> int:
     return zlib.crc32("".join(sorted(map(repr, items))).encode())
 
 
-@dataclass(frozen=True, slots=True)
-class PortTarget:
+class PortTarget(Value, frozen=True):
     """An endpoint of a published port that listens on a port of its own."""
 
-    address: str
-    port: int
+    address: Text
+    port: PortNumber
 
 
-@dataclass(frozen=True, slots=True)
-class PublishedPort:
+class PublishedPort(Value, frozen=True):
     """A host port that is forwarded to a service.
 
     An empty ``host_ip`` means all host addresses, and "0.0.0.0" or "::" means all addresses of that family.
@@ -269,15 +261,15 @@ class PublishedPort:
     connections and sends the client's address in a header of that version.
     """
 
-    protocol: str
-    published: int
-    network_id: str
-    service_id: str
-    target: int
-    host_ip: str = ""
-    endpoints: tuple[str, ...] = ()
-    proxy_protocol: int = 0
-    other_targets: tuple[PortTarget, ...] = ()
+    protocol: Text
+    published: PortNumber
+    network_id: Id
+    service_id: Id
+    target: PortNumber
+    host_ip: Text = ""
+    endpoints: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
+    proxy_protocol: ProxyVersion = 0
+    other_targets: Annotated[tuple[PortTarget, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
 
     @property
     def key(self) -> tuple[str, str, int]:
@@ -285,17 +277,16 @@ class PublishedPort:
         return (self.host_ip, self.protocol, self.published)
 
 
-@dataclass(frozen=True, slots=True)
-class RouteTarget:
+class RouteTarget(Value, frozen=True):
     """A port of a task to which HAProxy sends requests.
 
     ``network_id`` and ``address`` locate the task. They may be empty if the target is already known.
     """
 
-    task_id: str
-    port: int
-    network_id: str = ""
-    address: str = ""
+    task_id: Id
+    port: PortNumber
+    network_id: IdOrEmpty = ""
+    address: Text = ""
 
     @property
     def key(self) -> tuple[str, int]:
@@ -303,27 +294,9 @@ class RouteTarget:
         return (self.task_id, self.port)
 
 
-# ---- packets -------------------------------------------------------------------------------------------------------
-_FIELD_NAMES: dict[type, tuple[str, ...]] = {}
-
-
-def fields_of(value: Any) -> dict[str, Any]:
-    """Returns the fields of a dataclass, or raises TypeError. Suitable as the ``default`` of a JSON encoder."""
-    names = _FIELD_NAMES.get(type(value))
-    if names is None:
-        if not is_dataclass(value):
-            raise TypeError(f"{type(value).__name__} is not a protocol value")
-        names = _FIELD_NAMES[type(value)] = tuple(value.__dataclass_fields__)
-    return {name: getattr(value, name) for name in names}
-
-
-def to_json(value: Any) -> Any:
-    """Converts a protocol value to dicts and lists, five times faster than ``dataclasses.asdict``."""
-    if isinstance(value, tuple):
-        return [to_json(item) for item in value]
-    if value is None or isinstance(value, str | int | float | list | dict):
-        return value
-    return {name: to_json(item) for name, item in fields_of(value).items()}
+def to_json(value: object) -> Any:
+    """Converts protocol values to the dictionaries and tuples that a request holds."""
+    return msgspec.to_builtins(value)
 
 
 def encode(message: Mapping[str, object]) -> bytes:
@@ -358,6 +331,6 @@ def read_response(message: Mapping[str, Any]) -> Any:
     return message.get("ok")
 
 
-def read_attached(value: object) -> str:
+def read_attached(response: Mapping[str, object]) -> str:
     """Returns the namespace path from an ``attach`` response."""
-    return Fields(value, "attached").text("netns")
+    return read(response.get("netns"), str, "attached: netns")

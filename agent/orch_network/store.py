@@ -13,19 +13,18 @@ complete lines survive ``kill -9``.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+import msgspec
+
 from orch_network.errors import InvalidRequest
-from orch_network.protocol import fields_of
 
 T = TypeVar("T")
 
 _MIN_COMPACTION_BYTES = 64 << 10
 _MAX_JOURNAL_BYTES = 64 << 20
-_encode = json.JSONEncoder(separators=(",", ":"), default=fields_of).encode
 
 
 class DesiredStateStore:
@@ -68,14 +67,14 @@ class DesiredStateStore:
             self._live_bytes += len(line)
 
     def save(self, kind: str, key: str, value: object) -> None:
-        """Adds or replaces an object, which must be a dataclass or a JSON value."""
-        self._append(f"{kind}+{key}", f"\t{_encode(value)}")
+        """Adds or replaces an object, which must be a Struct or a JSON value."""
+        self._append(f"{kind}+{key}", b"\t" + msgspec.json.encode(value))
 
     def amend(self, kind: str, key: str, change: object, whole: object) -> None:
         """Records a change of a large object. Once the changes outweigh the object, it is saved as a ``whole``."""
         lines = self._lines.get(f"{kind}+{key}")
         if lines and sum(length for _, length in lines) < 2 * lines[0][1]:
-            self._append(f"{kind}+{key}", f"\t\t{_encode(change)}")
+            self._append(f"{kind}+{key}", b"\t\t" + msgspec.json.encode(change))
         else:
             self.save(kind, key, whole)
 
@@ -83,10 +82,10 @@ class DesiredStateStore:
         """Removes an object if it exists."""
         name = f"{kind}+{key}"
         if name in self._lines:
-            self._append(name, "")
+            self._append(name, b"")
 
-    def _append(self, name: str, text: str) -> None:
-        line = f"{name}{text}\n".encode()
+    def _append(self, name: str, text: bytes) -> None:
+        line = name.encode() + text + b"\n"
         if self._is_torn:
             os.ftruncate(self._fd, self._size)
         self._is_torn = True
@@ -112,8 +111,8 @@ class DesiredStateStore:
                 continue
             for offset, length in self._lines[name]:
                 try:
-                    value = read(json.loads(data[offset : offset + length].partition(b"\t")[2]))
-                except (ValueError, InvalidRequest) as failure:
+                    value = read(msgspec.json.decode(data[offset : offset + length].partition(b"\t")[2]))
+                except (ValueError, msgspec.DecodeError, InvalidRequest) as failure:
                     self._on_bad_line(f"{name} in {self._path}", failure)
                     break
                 yield value

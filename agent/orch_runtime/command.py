@@ -12,8 +12,9 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
 from pathlib import Path
+
+from msgspec import to_builtins
 
 from orch_kernel import KernelError
 from orch_runtime.client import RuntimeClient
@@ -58,7 +59,7 @@ def _exec(client: RuntimeClient, arguments: argparse.Namespace) -> int:
 def _list(client: RuntimeClient, arguments: argparse.Namespace) -> int:
     states = client.list()
     if arguments.format == "json":
-        print(json.dumps([asdict(state) for state in states]))
+        print(json.dumps(to_builtins(states)))
         return 0
     print(f"{'ID':<28} {'PID':>8} {'STATUS':<9} {'EXIT':>4}")
     for state in states:
@@ -68,7 +69,7 @@ def _list(client: RuntimeClient, arguments: argparse.Namespace) -> int:
 
 
 def _stats(client: RuntimeClient, arguments: argparse.Namespace) -> int:
-    print(json.dumps([asdict(stats) for stats in client.stats(arguments.ids or None)], indent=2))
+    print(json.dumps(to_builtins(client.stats(arguments.ids or None)), indent=2))
     return 0
 
 

@@ -5,14 +5,17 @@ A request is {"seq":N,"op":OP,...}. Its response is {"seq":N,"ok":{...}} or
 
 After `subscribe`, the supervisor also sends {"event":"exit"|"oom",...}. Events are not replayed, so a client must list
 the containers after reconnecting.
+
+Clients read the values below, and ignore keys that a newer supervisor may add. The supervisor does not import them.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar
+from typing import Any
+
+from msgspec import Struct, convert, field
 
 from orch_kernel import KernelError
 from orch_runtime.errors import ProtocolFailure, RuntimeFailure, from_wire
@@ -23,8 +26,7 @@ from orch_runtime.names import (
 )
 
 
-@dataclass(frozen=True)
-class ContainerState:
+class ContainerState(Struct, frozen=True):
     """The state of a container. Times are Unix milliseconds, or 0 if the event has not happened.
 
     `exit_code` is 128 + N after signal N, as in a shell. `exit_known` is False if the code was lost when a keeper died.
@@ -45,8 +47,7 @@ class ContainerState:
     logs_dropped: int = 0
 
 
-@dataclass(frozen=True)
-class ExecResult:
+class ExecResult(Struct, frozen=True):
     """The result of an exec. `output` interleaves stdout and stderr, truncated to the requested limit."""
 
     exit_code: int
@@ -55,8 +56,7 @@ class ExecResult:
     truncated: bool = False
 
 
-@dataclass(frozen=True)
-class NetworkStats:
+class NetworkStats(Struct, frozen=True):
     """Counters of one interface inside the container."""
 
     interface: str
@@ -70,8 +70,7 @@ class NetworkStats:
     transmit_dropped: int
 
 
-@dataclass(frozen=True)
-class ContainerStats:
+class ContainerStats(Struct, frozen=True):
     """The resource usage of a container. A limit of 0 means unlimited."""
 
     id: str
@@ -96,8 +95,7 @@ class ContainerStats:
     networks: tuple[NetworkStats, ...] = ()
 
 
-@dataclass(frozen=True)
-class ExitEvent:
+class ExitEvent(Struct, frozen=True):
     """A container's init process exited."""
 
     id: str
@@ -107,44 +105,33 @@ class ExitEvent:
     finished_at_unix_ms: int
 
 
-@dataclass(frozen=True)
-class OomEvent:
+class OomEvent(Struct, frozen=True):
     """A container ran out of memory. Its init process may still be running."""
 
     id: str
 
 
-_Value = TypeVar("_Value")
-
-
-def _build(kind: type[_Value], values: Mapping[str, Any]) -> _Value:
-    """Builds a dataclass, ignoring unknown keys that a newer supervisor may send."""
-    known = {entry.name for entry in fields(kind)}  # type: ignore[arg-type]
-    return kind(**{key: value for key, value in values.items() if key in known})
-
-
 def parse_state(values: Mapping[str, Any]) -> ContainerState:
     """Parses a container state from a response."""
-    return _build(ContainerState, values)
+    return convert(values, ContainerState)
 
 
 def parse_exec(values: Mapping[str, Any]) -> ExecResult:
     """Parses the result of an exec."""
-    return _build(ExecResult, values)
+    return convert(values, ExecResult)
 
 
 def parse_stats(values: Mapping[str, Any]) -> ContainerStats:
     """Parses the resource usage of a container."""
-    networks = tuple(_build(NetworkStats, entry) for entry in values.get("networks", ()))
-    return _build(ContainerStats, {**values, "networks": networks})
+    return convert(values, ContainerStats)
 
 
 def parse_event(message: Mapping[str, Any]) -> ExitEvent | OomEvent | None:
     """Parses an event. Returns None for an unknown event type."""
     if message.get("event") == EVENT_EXIT:
-        return _build(ExitEvent, message)
+        return convert(message, ExitEvent)
     if message.get("event") == EVENT_OOM:
-        return _build(OomEvent, message)
+        return convert(message, OomEvent)
     return None
 
 

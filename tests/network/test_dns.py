@@ -9,10 +9,10 @@ import socket
 import struct
 import threading
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.conftest import Lab

@@ -10,11 +10,11 @@ import json
 import signal
 import socket
 import time
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.conftest import Lab

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.netlab import FRONT, call_echo, task, tool, udp_socket

@@ -6,10 +6,10 @@ import contextlib
 import errno
 import socket
 from collections import Counter
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.netlab import BACK, FRONT, addresses, call_echo, ping, resolve, task, tool, udp_socket, until

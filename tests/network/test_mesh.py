@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from network.conftest import Lab
 from network.netlab import FRONT, call_echo, load_firewall, service, task, udp_socket, until

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.netlab import BACK, FRONT, call_echo, task, tool

@@ -7,12 +7,12 @@ import json
 import re
 import socket
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.conftest import Lab

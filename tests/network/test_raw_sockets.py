@@ -8,11 +8,11 @@ import fcntl
 import socket
 import struct
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.netlab import FRONT, arrives, call_echo, family_of, ping, task, tool, udp_socket, until, vxlan_packet

@@ -370,10 +370,10 @@ def test_bad_requests_are_refused_and_change_nothing(lab: Lab, net: NetworkClien
     net.attach(task("a", "10.0.1.5"))
     refused: list[tuple[type[NetworkError], str, dict[str, object]]] = [
         (InvalidRequest, "unknown operation", {"op": "nonsense"}),
-        (InvalidRequest, "unknown key 'extra'", {"op": "status", "extra": 1}),
+        (InvalidRequest, "unknown field `extra`", {"op": "status", "extra": 1}),
         (InvalidRequest, "is not an IPv4 subnet", {"op": "network_set", "network": _network(subnet="10.0.1.0")}),
         (InvalidRequest, "not a host address", {"op": "network_set", "network": _network(gateway="10.9.9.9")}),
-        (InvalidRequest, "is not a valid ID", {"op": "detach", "task_id": "../../etc"}),
+        (InvalidRequest, "matching regex .*task_id", {"op": "detach", "task_id": "../../etc"}),
         (UnknownObject, "network net9", {"op": "attach", "task": _task("b", "net9", "10.0.1.6")}),
         (InvalidRequest, "is not a valid task address", {"op": "attach", "task": _task("b", "net1", "10.7.0.6")}),
         (InvalidRequest, "is not a valid task address", {"op": "attach", "task": _task("b", "net1", "10.0.1.1")}),

@@ -8,9 +8,9 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.conftest import Lab

@@ -401,7 +401,7 @@ def test_a_task_in_two_networks_answers_in_each(lab: Lab, net: NetworkClient) ->
 
 def test_a_task_without_networks_has_a_loopback_and_nothing_else(lab: Lab, net: NetworkClient) -> None:
     """A task without networks gets an isolated namespace."""
-    namespace = net.attach(Task("alone"))
+    namespace = net.attach(Task("alone", ()))
     assert _links_inside(namespace) == ["lo"]
     lab.serve(namespace, "alone", 80)
     assert call_echo(namespace, "127.0.0.1", 80)["name"] == "alone"

@@ -6,9 +6,9 @@ import contextlib
 import json
 import socket
 from collections.abc import Iterator
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from network.client import NetworkClient
 from network.conftest import Lab

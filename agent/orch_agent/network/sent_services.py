@@ -10,8 +10,10 @@ import itertools
 import secrets
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec.structs import replace
 
 from orch_agent.assignments import AssignedObjects, EndpointRow
 from orch_agent.network.desired_state import LocalNode, rows_of, service_on_network, spans_nodes

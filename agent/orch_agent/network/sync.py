@@ -14,6 +14,8 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 
+from msgspec import structs
+
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
@@ -444,7 +446,9 @@ class NetworkSync:
             return {}
         with FaultBoundary(service_id):
             ports = published_ports(service, self._local_node, self._spanning(service))
-            at_addresses = (replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip))
+            at_addresses = (
+                structs.replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip)
+            )
             return {port.key: port for port in at_addresses}
         return {}
 

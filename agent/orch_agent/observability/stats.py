@@ -6,7 +6,8 @@ import asyncio
 import os
 import time
 from collections.abc import Collection
-from dataclasses import asdict
+
+from msgspec.structs import asdict
 
 from orch_agent.runtime import Runtime
 from orch_proto import node_pb2 as calls

@@ -14,11 +14,12 @@ import os
 import socket
 from collections.abc import Sequence
 
+from msgspec import Struct
+
 from orch_kernel.user_namespace import in_user_namespace
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family
-from orch_network.errors import InvalidRequest
-from orch_network.fields import Fields
+from orch_network.fields import read
 from orch_network.kernel import netns
 from orch_network.kernel.nftables import HOOK_POSTROUTING, Nftables
 from orch_network.protocol import ForwardingMode
@@ -46,8 +47,7 @@ class HostForwarding:
         return {family for family in used if not self.other_user(family)}
 
     def _save(self) -> None:
-        claims = {family.name: family in self._claimed for family in SYSCTLS}
-        self._store.save(_KIND, _KEY, {"mode": self._mode.value, **claims})
+        self._store.save(_KIND, _KEY, _Record(self._mode, IPv4=IPV4 in self._claimed, IPv6=IPV6 in self._claimed))
 
     def set_mode(self, mode: ForwardingMode) -> None:
         """Records the operator's mode."""
@@ -83,17 +83,16 @@ class HostForwarding:
         return f"{path} turns on forwarding" if path else ""
 
 
-def read_mode(value: object, where: str) -> ForwardingMode:
-    """Parses a mode, or raises InvalidRequest."""
-    try:
-        return ForwardingMode(str(value))
-    except ValueError as failure:
-        raise InvalidRequest(f"{where}: {value!r} is not valid; use one of {', '.join(ForwardingMode)}") from failure
+class _Record(Struct, frozen=True):
+    mode: ForwardingMode
+    IPv4: bool
+    IPv6: bool
 
 
 def _read_record(value: object) -> tuple[ForwardingMode, set[Family]]:
-    fields = Fields(value, "stored forwarding")
-    return fields.value("mode", read_mode), {family for family in SYSCTLS if fields.boolean(family.name)}
+    record = read(value, _Record, "stored forwarding")
+    claims = {IPV4: record.IPv4, IPV6: record.IPv6}
+    return record.mode, {family for family, is_claimed in claims.items() if is_claimed}
 
 
 def turn_on(family: Family) -> None:

@@ -13,33 +13,38 @@ import contextlib
 import json
 import os
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta
 
 from orch_kernel.fdstore import FdStore
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, family_of, format_address, parse_address
 from orch_network.datapath.router import Router
 from orch_network.errors import InvalidRequest
-from orch_network.fields import Fields
+from orch_network.fields import PortNumber, ProxyVersion, Text, Value, read
 from orch_network.protocol import PublishedPort, to_json
 from orch_network.version import PROXY_VERSION_FILE
 
 FILE_NAME = "ports.json"
 
 
-@dataclass(frozen=True, slots=True)
-class ProxiedPort:
+class ProxiedPort(Value, frozen=True):
     """A proxied port, its header version (0 for none), and the router that receives its connections."""
 
-    host_ip: str
-    published: int
-    version: int
-    router: str
+    host_ip: Text
+    published: PortNumber
+    version: ProxyVersion
+    router: Text
 
     @property
     def name(self) -> str:
         """The name of the listening socket in the keeper's store."""
         return f"listen+{self.host_ip or 'any'}+{self.published}"
+
+
+class _PortList(Value, frozen=True):
+    ports: Annotated[tuple[ProxiedPort, ...], Meta(max_length=limits.MAX_PORTS)]
 
 
 def read_ports(directory: str) -> tuple[ProxiedPort, ...]:
@@ -55,25 +60,11 @@ def read_ports(directory: str) -> tuple[ProxiedPort, ...]:
         return ()
     except ValueError as failure:
         raise InvalidRequest(f"{directory}/{FILE_NAME} is not JSON: {failure}") from failure
-    fields = Fields(value, FILE_NAME)
-    ports = fields.objects("ports", limits.MAX_PORTS, _read_port)
-    fields.done()
+    ports = read(value, _PortList, FILE_NAME).ports
+    for index, port in enumerate(ports):
+        for address in filter(None, (port.host_ip, port.router)):
+            parse_address(address, f"{FILE_NAME}: ports[{index}]")
     return ports
-
-
-def _read_port(value: object, where: str) -> ProxiedPort:
-    fields = Fields(value, where)
-    port = ProxiedPort(
-        host_ip=fields.text("host_ip", ""),
-        published=fields.integer("published", 1, 65535),
-        version=fields.integer("version", 0, 2),
-        router=fields.text("router"),
-    )
-    fields.done()
-    for address in (port.host_ip, port.router):
-        if address:
-            parse_address(address, where)
-    return port
 
 
 def proxy_addresses(port: PublishedPort, families: Collection[Family]) -> tuple[str, ...]:
@@ -118,7 +109,7 @@ class ProxyConfigWriter:
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
         path = f"{self._directory}/{FILE_NAME}"
         with open(f"{path}.new", "w", encoding="utf-8") as file:
-            json.dump({"ports": [to_json(port) for port in desired]}, file)
+            json.dump(to_json(_PortList(desired)), file)
         os.replace(f"{path}.new", path)
         self._written = desired
         if desired:

@@ -7,15 +7,24 @@ default route and reach whatever has that address in the LAN.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Annotated
+
+from msgspec import Meta
 
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Subnet, parse_subnet
 from orch_network.datapath.router import Router
 from orch_network.errors import InvalidRequest
-from orch_network.fields import Fields
+from orch_network.fields import Value, read
 from orch_network.store import DesiredStateStore
 
 _KIND, _KEY = "subnets", "cluster"
+
+SubnetTexts = Annotated[tuple[str, ...], Meta(max_length=limits.MAX_CLUSTER_SUBNETS)]
+
+
+class _Stored(Value, frozen=True):
+    subnets: SubnetTexts
 
 
 class ClusterSubnets:
@@ -24,32 +33,27 @@ class ClusterSubnets:
     def __init__(self, store: DesiredStateStore, routers: Mapping[str, Router]) -> None:
         self._store = store
         self._routers = routers
-        self.subnets: frozenset[Subnet] = next(store.load(_KIND, _read_request), frozenset())
+        self.subnets: frozenset[Subnet] = next(store.load(_KIND, _read_stored), frozenset())
 
-    def replace(self, request: object) -> None:
-        """Applies a ``subnets_set`` request.
-
-        Raises:
-            InvalidRequest: The request is malformed.
-        """
-        subnets = _read_request(request)
+    def replace(self, texts: SubnetTexts) -> None:
+        """Replaces the subnets."""
+        subnets = _parse(texts)
         if subnets != self.subnets:
-            self._store.save(_KIND, _KEY, request)
+            self._store.save(_KIND, _KEY, _Stored(texts))
             self.subnets = subnets
         for router in self._routers.values():
             router.block_subnets(subnets)
 
 
-def _read_request(value: object) -> frozenset[Subnet]:
-    fields = Fields(value, "subnets_set")
-    subnets = fields.objects("subnets", limits.MAX_CLUSTER_SUBNETS, _read_subnet)
-    fields.done()
-    return frozenset(filter(None, subnets))
+def _read_stored(value: object) -> frozenset[Subnet]:
+    return _parse(read(value, _Stored, "stored subnets").subnets)
 
 
-def _read_subnet(value: object, where: str) -> Subnet | None:
-    text = str(value)
-    try:
-        return parse_subnet(text, where, IPV6 if ":" in text else IPV4)
-    except InvalidRequest:
-        return None  # No node can create this network. Skip it so that the other networks stay isolated.
+def _parse(texts: SubnetTexts) -> frozenset[Subnet]:
+    subnets = set()
+    for text in texts:
+        try:
+            subnets.add(parse_subnet(text, "subnet", IPV6 if ":" in text else IPV4))
+        except InvalidRequest:
+            continue  # No node can create this network. Skip it so that the other networks stay isolated.
+    return frozenset(subnets)

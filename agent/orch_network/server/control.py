@@ -9,28 +9,16 @@ import contextlib
 import mmap
 import os
 import socket
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Any
 
 from orch_kernel import KernelError
 from orch_kernel.buffers import enlarge_buffers
-from orch_kernel.loop import Loop
 from orch_network import limits, protocol
-from orch_network.counters import Counters
 from orch_network.errors import InvalidRequest, NetworkError
-
-
-@dataclass(frozen=True, slots=True)
-class OperationResult:
-    """The result of an operation. ``after_send`` runs after it is sent and before the next request is read."""
-
-    value: Mapping[str, object]
-    after_send: Callable[[], None] | None = None
-
-
-#: Receives the request without ``seq`` and ``op``, and must reject unknown keys.
-Operation = Callable[[dict[str, Any]], OperationResult]
+from orch_network.fields import read
+from orch_network.server.controller import NetworkController
+from orch_network.server.operations import OPERATIONS, Result
 
 
 def bind_control_socket(path: str) -> socket.socket:
@@ -50,18 +38,16 @@ def bind_control_socket(path: str) -> socket.socket:
 class ControlServer:
     """The server for the control socket, driven by the event loop."""
 
-    def __init__(
-        self, loop: Loop, listener: socket.socket, operations: Mapping[str, Operation], counters: Counters
-    ) -> None:
-        self._loop = loop
+    def __init__(self, listener: socket.socket, controller: NetworkController) -> None:
+        self._loop = controller.loop
         self._listener = listener
-        self._operations = operations
-        self._counters = counters
+        self._controller = controller
+        self._counters = controller.counters
         self._clients: set[socket.socket] = set()
         # Pages are allocated on first use, so the buffer is free until a large message arrives.
         self._buffer = mmap.mmap(-1, limits.MAX_MESSAGE_BYTES + 1)
         listener.setblocking(False)  # noqa: FBT003 -- the standard library's signature
-        loop.watch(listener.fileno(), self._on_connect)
+        self._loop.watch(listener.fileno(), self._on_connect)
 
     def close(self) -> None:
         """Closes all connections. Responses that were already sent are still delivered."""
@@ -125,15 +111,13 @@ class ControlServer:
             raise InvalidRequest(f"a packet exceeds {limits.MAX_MESSAGE_BYTES} bytes")
         return protocol.decode(self._buffer[:size])
 
-    def _perform(self, message: dict[str, Any]) -> OperationResult:
+    def _perform(self, message: dict[str, Any]) -> Result:
         op = message.pop("op", None)
-        operation = self._operations.get(op) if isinstance(op, str) else None
+        operation = OPERATIONS.get(op) if isinstance(op, str) else None
         if operation is None:
-            raise InvalidRequest(
-                f"unknown operation {str(op)[:80]!r}; use one of {', '.join(sorted(self._operations))}"
-            )
+            raise InvalidRequest(f"unknown operation {str(op)[:80]!r}; use one of {', '.join(sorted(OPERATIONS))}")
         self._counters.requests[str(op)] = self._counters.requests.get(str(op), 0) + 1
-        return operation(message)
+        return read(message, operation, str(op)).perform(self._controller) or Result({})
 
     def _send(self, client: socket.socket, packet: bytes) -> None:
         try:

@@ -13,8 +13,12 @@ import os
 import socket
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from orch_kernel import KernelError
 from orch_kernel.fdstore import FdStore
@@ -59,6 +63,13 @@ from orch_network.store import DesiredStateStore
 
 _REFILL_AFTER_S = 0.05
 KIND_NETWORK, KIND_TASK = "network", "task"
+
+
+class StoredNetwork(Struct, frozen=True):
+    """A network in the journal, with the index of its uplink."""
+
+    network: Network
+    uplink: Annotated[int, Meta(ge=0, lt=limits.MAX_NETWORKS)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +137,8 @@ class NetworkController:
             flush_flows=self.flows.schedule,
         )
         self.route_targets = RouteTargets(store, self.node, self.routers)
+        #: Set by the ``shutdown`` operation.
+        self.removes_all_on_exit = False
         self._pending_attaches: list[tuple[Task, FreshNamespace]] = []
         self._refill: Timer | None = None
         os.makedirs(paths.namespaces, mode=0o700, exist_ok=True)
@@ -148,7 +161,7 @@ class NetworkController:
             )
         uplink = free_uplink({router.uplink.index for router in self.routers.values()})
         self._release_vni(network)
-        self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": uplink.index})
+        self.store.save(KIND_NETWORK, network.id, StoredNetwork(network, uplink.index))
         router = self.create_router(network, uplink)
         try:
             router.open(self.namespaces)
@@ -173,7 +186,7 @@ class NetworkController:
         if replace(network, **mutable) != current:
             return False
         self._release_vni(network)
-        self.store.save(KIND_NETWORK, network.id, {"network": network, "uplink": router.uplink.index})
+        self.store.save(KIND_NETWORK, network.id, StoredNetwork(network, router.uplink.index))
         router.update(network)
         self.repair_router(router)
         self.flows.schedule()
@@ -281,7 +294,8 @@ class NetworkController:
         started = time.monotonic()
         current = self.tasks.get(task.task_id)
         if current is not None:
-            if current != task:
+            # A change of `confined` is no conflict, because it applies only to new links.
+            if current != replace(task, confined=current.confined):
                 raise Conflict(f"task {task.task_id} is attached with different addresses: detach it first")
             return self.paths.task(task.task_id)
         self.check_task(task)

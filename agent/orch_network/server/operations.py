@@ -1,263 +1,313 @@
-"""Handlers that translate control socket requests into controller calls."""
+"""The operations of the control socket. Each class declares the fields of a request, and performs it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import asdict
-from typing import Any
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Annotated, Final
 
-from orch_network import limits, protocol
-from orch_network.fields import Fields, read_identifier
-from orch_network.host.forwarding import read_mode
+from msgspec import Meta
+
+from orch_network import limits, protocol, validation
+from orch_network.addresses import parse_address
+from orch_network.fields import Id, PortNumber, Text, UserId, Value, Version
 from orch_network.host.port_reservations import lacks_address
-from orch_network.server.control import Operation, OperationResult
+from orch_network.protocol import ForwardingMode, Network, Peer, PublishedPort, RouteTarget, Service, Task
+from orch_network.server.cluster_subnets import SubnetTexts
 from orch_network.server.controller import NetworkController
 from orch_network.server.reattach import reattach
 from orch_network.server.reconcile import reconcile
 from orch_network.server.status import stats, status
-from orch_network.validation import (
-    read_address,
-    read_network,
-    read_peer,
-    read_port,
-    read_port_key,
-    read_route_target,
-    read_service,
-    read_task,
-)
 from orch_network.version import installed_version
 
-_DONE = OperationResult({})
+#: Read at startup, because an upgrade replaces the files while this process runs.
+_RUNNING_VERSION: Final = installed_version()
+
+_TaskIds = Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_ENDPOINTS)]
+_Targets = Annotated[tuple[RouteTarget, ...], Meta(max_length=limits.MAX_ROUTE_TARGETS)]
 
 
-def make_operations(controller: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
-    """Returns all operations by name. ``shutdown(remove)`` stops the process after the response is sent."""
-    version = OperationResult(dict(installed_version()))  # read now: the files may be replaced while this process runs
-    operations = _network_operations(controller) | _service_operations(controller) | _port_operations(controller)
-    return operations | _node_operations(controller, shutdown) | {protocol.OP_VERSION: lambda _message: version}
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result of an operation. ``after_send`` runs after it is sent and before the next request is read."""
+
+    value: Mapping[str, object]
+    after_send: Callable[[], None] | None = None
 
 
-def _network_operations(controller: NetworkController) -> dict[str, Operation]:
-    def network_set(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "network_set")
-        network = fields.value("network", read_network)
-        fields.done()
-        controller.network_set(network)
-        return _DONE
+class Operation(Value, frozen=True):
+    """A request without ``seq`` and ``op``."""
 
-    def network_remove(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "network_remove")
-        network_id = fields.identifier("id")
-        fields.done()
-        controller.network_remove(network_id)
-        return _DONE
-
-    def subnets_set(message: dict[str, Any]) -> OperationResult:
-        controller.cluster_subnets.replace(message)
-        return _DONE
-
-    def forwarding_set(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, protocol.OP_FORWARDING_SET)
-        mode = fields.value("mode", read_mode)
-        fields.done()
-        controller.node.set_forwarding(mode)
-        return _DONE
-
-    def attach(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "attach")
-        task = fields.value("task", read_task)
-        fields.done()
-        return OperationResult({"netns": controller.attach(task)}, after_send=controller.finish_attaches)
-
-    def change_networks(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "reattach")
-        task = fields.value("task", read_task)
-        fields.done()
-        reattach(controller, task)
-        return OperationResult({"netns": controller.paths.task(task.task_id)})
-
-    def detach(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "detach")
-        task_id = fields.identifier("task_id")
-        fields.done()
-        controller.detach(task_id)
-        return _DONE
-
-    return {
-        protocol.OP_NETWORK_SET: network_set,
-        protocol.OP_NETWORK_REMOVE: network_remove,
-        protocol.OP_SUBNETS_SET: subnets_set,
-        protocol.OP_FORWARDING_SET: forwarding_set,
-        protocol.OP_ATTACH: attach,
-        protocol.OP_REATTACH: change_networks,
-        protocol.OP_DETACH: detach,
-    }
+    def perform(self, controller: NetworkController, /) -> Result | None:
+        """Performs the request. None stands for an empty result."""
+        raise NotImplementedError
 
 
-def _service_operations(controller: NetworkController) -> dict[str, Operation]:
-    def digest(message: dict[str, Any]) -> OperationResult:
-        Fields(message, protocol.OP_DIGEST).done()
+class _PortKey(Value, frozen=True):
+    protocol: Text
+    published: PortNumber
+    host_ip: Text = ""
+
+    def checked(self) -> tuple[str, str, int]:
+        if self.host_ip:
+            parse_address(self.host_ip, "port: host_ip")
+        return (self.host_ip, self.protocol, self.published)
+
+
+_PortKeys = Annotated[tuple[_PortKey, ...], Meta(max_length=limits.MAX_PORTS)]
+
+
+# ---- networks and tasks ----------------------------------------------------------------------------------------------
+class _NetworkSet(Operation, frozen=True):
+    network: Network
+
+    def perform(self, controller: NetworkController) -> None:
+        validation.check_network(self.network, "network_set: network")
+        controller.network_set(self.network)
+
+
+class _NetworkRemove(Operation, frozen=True):
+    id: Id
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.network_remove(self.id)
+
+
+class _SubnetsSet(Operation, frozen=True):
+    subnets: SubnetTexts
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.cluster_subnets.replace(self.subnets)
+
+
+class _Attach(Operation, frozen=True):
+    task: Task
+
+    def perform(self, controller: NetworkController) -> Result:
+        path = controller.attach(validation.checked_task(self.task, "attach: task"))
+        return Result({"netns": path}, after_send=controller.finish_attaches)
+
+
+class _Reattach(Operation, frozen=True):
+    task: Task
+
+    def perform(self, controller: NetworkController) -> Result:
+        reattach(controller, validation.checked_task(self.task, "reattach: task"))
+        return Result({"netns": controller.paths.task(self.task.task_id)})
+
+
+class _Detach(Operation, frozen=True):
+    task_id: Id
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.detach(self.task_id)
+
+
+# ---- services --------------------------------------------------------------------------------------------------------
+class _ServicesKeep(Operation, frozen=True):
+    network_id: Id
+    ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_SERVICES_PER_NETWORK)]
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.services.retain(self.network_id, self.ids)
+
+
+class _ServicePatch(Operation, frozen=True):
+    network_id: Id
+    service: Service
+    removed: _TaskIds | None = None
+    kept: _TaskIds = ()
+    base: Version = 0
+
+    def perform(self, controller: NetworkController) -> None:
+        validation.check_service(self.service, "service_patch: service")
+        controller.services.put(self.network_id, self.service, removed=self.removed, kept=self.kept, base=self.base)
+
+
+class _ServiceRemove(Operation, frozen=True):
+    network_id: Id
+    service_id: Id
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.services.remove(self.network_id, self.service_id)
+
+
+class _TargetsSet(Operation, frozen=True):
+    service_id: Id
+    user_id: UserId
+    targets: _Targets
+    removed: _Targets | None = None
+
+    def perform(self, controller: NetworkController) -> Result:
+        for target in self.targets + (self.removed or ()):
+            validation.check_route_target(target, "route_targets_set: target")
+        addresses = controller.route_targets.change(self.service_id, self.targets, self.removed, self.user_id)
+        return Result({"addresses": addresses})
+
+
+class _TargetsKeep(Operation, frozen=True):
+    ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_ROUTE_TARGETS)]
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.route_targets.retain(self.ids)
+
+
+class _FlowsSettle(Operation, frozen=True):
+    def perform(self, controller: NetworkController) -> Result:
+        return Result({"settled": controller.flows.flush_now()})
+
+
+# ---- published ports -------------------------------------------------------------------------------------------------
+class _PortsSet(Operation, frozen=True):
+    ports: Annotated[tuple[PublishedPort, ...], Meta(max_length=limits.MAX_PORTS)]
+
+    def perform(self, controller: NetworkController) -> None:
+        for index, port in enumerate(self.ports):
+            validation.check_port(port, f"ports_set: ports[{index}]")
+        controller.publisher.set_all(self.ports)
+
+
+class _PortsKeep(Operation, frozen=True):
+    ports: _PortKeys
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.publisher.retain(tuple(port.checked() for port in self.ports))
+
+
+class _PortPatch(Operation, frozen=True):
+    port: PublishedPort
+
+    def perform(self, controller: NetworkController) -> None:
+        validation.check_port(self.port, "port_patch: port")
+        controller.publisher.put(self.port)
+
+
+class _PortRemove(Operation, frozen=True):
+    protocol: Text
+    published: PortNumber
+    host_ip: Text = ""
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.publisher.remove(self.host_ip, self.protocol, self.published)
+
+
+class _PortsTry(Operation, frozen=True):
+    ports: _PortKeys
+
+    def perform(self, controller: NetworkController) -> Result:
+        keys = [port.checked() for port in self.ports]
+        holders = [controller.node.reservations.probe(key) for key in keys]
+        return Result({"holders": holders, "lacks_address": [lacks_address(port.host_ip) for port in self.ports]})
+
+
+# ---- the node --------------------------------------------------------------------------------------------------------
+class _PeersSet(Operation, frozen=True):
+    peers: Annotated[tuple[Peer, ...], Meta(max_length=limits.MAX_PEERS)]
+    removed: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_PEERS)] | None = None
+
+    def perform(self, controller: NetworkController) -> None:
+        for index, peer in enumerate(self.peers):
+            validation.check_peer(peer, f"peers_set: peers[{index}]")
+        validation.check_addresses(self.removed or (), "peers_set: removed")
+        controller.peers.change(self.peers, self.removed)
+        controller.flows.schedule()  # which deletes the entries of removed peers
+
+
+class _ForwardingSet(Operation, frozen=True):
+    mode: ForwardingMode
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.node.set_forwarding(self.mode)
+
+
+class _Haproxy(Operation, frozen=True):
+    """Starts or stops HAProxy for the agent, which has no channel to the keeper."""
+
+    run: bool
+
+    def perform(self, controller: NetworkController) -> None:
+        if self.run:
+            controller.keeper.enable_process(limits.HAPROXY_PROCESS)
+        else:
+            controller.keeper.close_process(limits.HAPROXY_PROCESS)
+
+
+class _Key(Operation, frozen=True):
+    def perform(self, controller: NetworkController) -> Result:
+        return Result({"key": controller.encryption.key.hex()})
+
+
+class _Digest(Operation, frozen=True):
+    def perform(self, controller: NetworkController) -> Result:
         services = {
             network_id: {service.id: service.version for service in router.services.values()}
             for network_id, router in controller.routers.items()
         }
         peers = protocol.checksum(controller.peers.keys.items())
         ports = protocol.checksum(controller.publisher.ports.values())
-        return OperationResult({"networks": services, "peers": peers, "ports": ports, "tasks": list(controller.tasks)})
-
-    def services_keep(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "services_keep")
-        network_id = fields.identifier("network_id")
-        ids = fields.objects("ids", limits.MAX_SERVICES_PER_NETWORK, read_identifier)
-        fields.done()
-        controller.services.retain(network_id, ids)
-        return _DONE
-
-    def service_patch(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "service_patch")
-        network_id, service = fields.identifier("network_id"), fields.value("service", read_service)
-        removed = fields.optional_objects("removed", limits.MAX_ENDPOINTS, read_identifier)
-        kept = fields.objects("kept", limits.MAX_ENDPOINTS, read_identifier, ())
-        base = fields.integer("base", 0, limits.MAX_VERSION, 0)
-        fields.done()
-        controller.services.put(network_id, service, removed=removed, kept=kept, base=base)
-        return _DONE
-
-    def service_remove(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "service_remove")
-        network_id, service_id = fields.identifier("network_id"), fields.identifier("service_id")
-        fields.done()
-        controller.services.remove(network_id, service_id)
-        return _DONE
-
-    def targets_set(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, protocol.OP_TARGETS_SET)
-        service_id, user_id = fields.identifier("service_id"), fields.integer("user_id", 0, limits.MAX_USER_ID)
-        targets = fields.objects("targets", limits.MAX_ROUTE_TARGETS, read_route_target)
-        removed = fields.optional_objects("removed", limits.MAX_ROUTE_TARGETS, read_route_target)
-        fields.done()
-        return OperationResult({"addresses": controller.route_targets.change(service_id, targets, removed, user_id)})
-
-    def targets_keep(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, protocol.OP_TARGETS_KEEP)
-        ids = fields.objects("ids", limits.MAX_ROUTE_TARGETS, read_identifier)
-        fields.done()
-        controller.route_targets.retain(ids)
-        return _DONE
-
-    def flows_settle(message: dict[str, Any]) -> OperationResult:
-        Fields(message, "flows_settle").done()
-        return OperationResult({"settled": controller.flows.flush_now()})
-
-    return {
-        protocol.OP_DIGEST: digest,
-        protocol.OP_SERVICES_KEEP: services_keep,
-        protocol.OP_SERVICE_PATCH: service_patch,
-        protocol.OP_SERVICE_REMOVE: service_remove,
-        protocol.OP_TARGETS_SET: targets_set,
-        protocol.OP_TARGETS_KEEP: targets_keep,
-        protocol.OP_FLOWS_SETTLE: flows_settle,
-    }
+        return Result({"networks": services, "peers": peers, "ports": ports, "tasks": list(controller.tasks)})
 
 
-def _port_operations(controller: NetworkController) -> dict[str, Operation]:
-    def ports_set(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "ports_set")
-        ports = fields.objects("ports", limits.MAX_PORTS, read_port)
-        fields.done()
-        controller.publisher.set_all(ports)
-        return _DONE
-
-    def ports_keep(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "ports_keep")
-        keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
-        fields.done()
-        controller.publisher.retain(keys)
-        return _DONE
-
-    def port_patch(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "port_patch")
-        port = fields.value("port", read_port)
-        fields.done()
-        controller.publisher.put(port)
-        return _DONE
-
-    def port_remove(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "port_remove")
-        host_ip, proto = fields.text("host_ip", ""), fields.text("protocol")
-        published = fields.integer("published", 1, 65535)
-        fields.done()
-        controller.publisher.remove(host_ip, proto, published)
-        return _DONE
-
-    return {
-        protocol.OP_PORTS_SET: ports_set,
-        protocol.OP_PORTS_KEEP: ports_keep,
-        protocol.OP_PORT_PATCH: port_patch,
-        protocol.OP_PORT_REMOVE: port_remove,
-    }
+class _Status(Operation, frozen=True):
+    def perform(self, controller: NetworkController) -> Result:
+        return Result(status(controller))
 
 
-def _node_operations(controller: NetworkController, shutdown: Callable[[bool], None]) -> dict[str, Operation]:
-    def get_status(message: dict[str, Any]) -> OperationResult:
-        Fields(message, "status").done()
-        return OperationResult(status(controller))
+class _Stats(Operation, frozen=True):
+    def perform(self, controller: NetworkController) -> Result:
+        return Result(stats(controller))
 
-    def ports_try(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "ports_try")
-        keys = fields.objects("ports", limits.MAX_PORTS, read_port_key)
-        fields.done()
-        holders = [controller.node.reservations.probe(key) for key in keys]
-        return OperationResult({"holders": holders, "lacks_address": [lacks_address(key[0]) for key in keys]})
 
-    def haproxy(message: dict[str, Any]) -> OperationResult:
-        # The agent has no channel to the keeper.
-        fields = Fields(message, "haproxy")
-        run = fields.boolean("run")
-        fields.done()
-        (controller.keeper.enable_process if run else controller.keeper.close_process)(limits.HAPROXY_PROCESS)
-        return _DONE
+class _Ping(Operation, frozen=True):
+    def perform(self, _controller: NetworkController) -> None:
+        pass
 
-    def ping(message: dict[str, Any]) -> OperationResult:
-        Fields(message, "ping").done()
-        return _DONE
 
-    def get_stats(message: dict[str, Any]) -> OperationResult:
-        Fields(message, "stats").done()
-        return OperationResult(stats(controller))
+class _Version(Operation, frozen=True):
+    def perform(self, _controller: NetworkController) -> Result:
+        return Result(_RUNNING_VERSION)
 
-    def run_reconcile(message: dict[str, Any]) -> OperationResult:
-        Fields(message, "reconcile").done()
-        return OperationResult({"repairs": [asdict(repair) for repair in reconcile(controller)]})
 
-    def run_shutdown(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, "shutdown")
-        remove = fields.boolean("remove", default=False)
-        fields.done()
-        shutdown(remove)
-        return _DONE
+class _Reconcile(Operation, frozen=True):
+    def perform(self, controller: NetworkController) -> Result:
+        return Result({"repairs": [asdict(repair) for repair in reconcile(controller)]})
 
-    def get_key(message: dict[str, Any]) -> OperationResult:
-        Fields(message, "encryption_key").done()
-        return OperationResult({"key": controller.encryption.key.hex()})
 
-    def peers_set(message: dict[str, Any]) -> OperationResult:
-        fields = Fields(message, protocol.OP_PEERS_SET)
-        peers = fields.objects("peers", limits.MAX_PEERS, read_peer)
-        removed = fields.optional_objects("removed", limits.MAX_PEERS, read_address)
-        fields.done()
-        controller.peers.change(peers, removed)
-        controller.flows.schedule()  # which deletes the entries of removed peers
-        return _DONE
+class _Shutdown(Operation, frozen=True):
+    remove: bool = False
 
-    return {
-        protocol.OP_PORTS_TRY: ports_try,
-        protocol.OP_KEY: get_key,
-        protocol.OP_PEERS_SET: peers_set,
-        protocol.OP_STATUS: get_status,
-        protocol.OP_HAPROXY: haproxy,
-        protocol.OP_PING: ping,
-        protocol.OP_STATS: get_stats,
-        protocol.OP_RECONCILE: run_reconcile,
-        protocol.OP_SHUTDOWN: run_shutdown,
-    }
+    def perform(self, controller: NetworkController) -> None:
+        controller.removes_all_on_exit = self.remove
+        controller.loop.stop()
+
+
+OPERATIONS: Final[Mapping[str, type[Operation]]] = {
+    protocol.OP_NETWORK_SET: _NetworkSet,
+    protocol.OP_NETWORK_REMOVE: _NetworkRemove,
+    protocol.OP_SUBNETS_SET: _SubnetsSet,
+    protocol.OP_ATTACH: _Attach,
+    protocol.OP_REATTACH: _Reattach,
+    protocol.OP_DETACH: _Detach,
+    protocol.OP_SERVICES_KEEP: _ServicesKeep,
+    protocol.OP_SERVICE_PATCH: _ServicePatch,
+    protocol.OP_SERVICE_REMOVE: _ServiceRemove,
+    protocol.OP_TARGETS_SET: _TargetsSet,
+    protocol.OP_TARGETS_KEEP: _TargetsKeep,
+    protocol.OP_FLOWS_SETTLE: _FlowsSettle,
+    protocol.OP_PORTS_SET: _PortsSet,
+    protocol.OP_PORTS_KEEP: _PortsKeep,
+    protocol.OP_PORT_PATCH: _PortPatch,
+    protocol.OP_PORT_REMOVE: _PortRemove,
+    protocol.OP_PORTS_TRY: _PortsTry,
+    protocol.OP_PEERS_SET: _PeersSet,
+    protocol.OP_FORWARDING_SET: _ForwardingSet,
+    protocol.OP_HAPROXY: _Haproxy,
+    protocol.OP_KEY: _Key,
+    protocol.OP_DIGEST: _Digest,
+    protocol.OP_STATUS: _Status,
+    protocol.OP_STATS: _Stats,
+    protocol.OP_PING: _Ping,
+    protocol.OP_VERSION: _Version,
+    protocol.OP_RECONCILE: _Reconcile,
+    protocol.OP_SHUTDOWN: _Shutdown,
+}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from orch_network.datapath.task_link import TaskLinkEnd
 from orch_network.datapath.task_namespace import (

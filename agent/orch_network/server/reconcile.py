@@ -31,13 +31,13 @@ from orch_network.datapath.task_namespace import (
 )
 from orch_network.dns.zone import Zone
 from orch_network.errors import NetworkError
-from orch_network.fields import Fields
+from orch_network.fields import read
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network, Task
-from orch_network.server.controller import KIND_NETWORK, KIND_TASK, NetworkController, adopt_sockets
-from orch_network.validation import read_network, read_task
+from orch_network.server.controller import KIND_NETWORK, KIND_TASK, NetworkController, StoredNetwork, adopt_sockets
+from orch_network.validation import check_network, read_task
 
 #: Repairs as (kind, detail).
 Repairs = list[tuple[str, str]]
@@ -71,8 +71,9 @@ def restore(controller: NetworkController, inherited_fds: dict[str, int]) -> Non
 
 
 def _read_stored_network(value: object) -> tuple[Network, Uplink]:
-    fields = Fields(value, "stored network")
-    return fields.value("network", read_network), Uplink(fields.integer("uplink", 0, limits.MAX_NETWORKS - 1))
+    stored = read(value, StoredNetwork, "stored network")
+    check_network(stored.network, "stored network")
+    return stored.network, Uplink(stored.uplink)
 
 
 def _restore_networks(controller: NetworkController) -> list[Router]:

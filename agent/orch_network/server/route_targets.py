@@ -6,8 +6,9 @@ See "From the proxy to a task" in docs/reference/routes.md.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
 
 from orch_network import limits
 from orch_network.addresses import IPV4, family_of, format_address, parse_address
@@ -15,24 +16,30 @@ from orch_network.datapath.address_family import FamilyState
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import port_word, port_words
 from orch_network.errors import InvalidRequest, NetworkLimitExceeded
-from orch_network.fields import Fields
+from orch_network.fields import Id, Text, UserId, read
 from orch_network.host.node import HostNetwork
-from orch_network.protocol import RouteTarget, fields_of
+from orch_network.protocol import RouteTarget
 from orch_network.store import DesiredStateStore
-from orch_network.validation import read_route_target
+from orch_network.validation import check_route_target
 
 _KIND: Final = "target"
 _SETTINGS: Final = "target-settings"
 _FIRST_PORT, _LAST_PORT = 1024, 65535
+_RouterPort = Annotated[int, Meta(ge=_FIRST_PORT, le=_LAST_PORT)]
 
 
-@dataclass(frozen=True, slots=True)
-class _Entry:
+class _Settings(Struct, frozen=True):
+    last_port: _RouterPort
+    user_id: UserId
+
+
+class _Entry(Struct, frozen=True):
     """A target, and the address and port of its router that lead to it."""
 
+    service_id: Id
     target: RouteTarget
-    address: str
-    port: int
+    address: Text
+    port: _RouterPort
 
     def __str__(self) -> str:
         is_ipv4 = family_of(parse_address(self.address, "address")) is IPV4
@@ -59,10 +66,11 @@ class RouteTargets:
     def restore(self) -> None:
         """Loads the targets at startup, after the routers. The next reconciliation applies them."""
         for settings in self._store.load(_SETTINGS, _read_settings):
-            self._last_port, self._user_id = settings
+            self._last_port = settings.last_port
+            self._user_id = settings.user_id
             self._node.allow_route_user(self._user_id, apply=False)
-        for service_id, entry in self._store.load(_KIND, _read_entry):
-            self._entries.setdefault(service_id, {})[entry.target.key] = entry
+        for entry in self._store.load(_KIND, _read_entry):
+            self._entries.setdefault(entry.service_id, {})[entry.target.key] = entry
             self._used_ports.add(entry.port)
             for state, elements in self._elements([entry]).items():
                 state.route_elements.update(elements)
@@ -82,9 +90,9 @@ class RouteTargets:
             user_id = self._user_id  # without targets, HAProxy may not be running
         if len(self._used_ports) - len(gone) + sum(key not in known for key in given) > limits.MAX_ROUTE_TARGETS:
             raise NetworkLimitExceeded(f"routes can reach at most {limits.MAX_ROUTE_TARGETS} ports of tasks")
-        found = {key: self._entry(target, known.get(key)) for key, target in given.items()}
+        found = {key: self._entry(service_id, target, known.get(key)) for key, target in given.items()}
         if (self._last_port, user_id) != settings:
-            self._store.save(_SETTINGS, "node", {"last_port": self._last_port, "user_id": user_id})
+            self._store.save(_SETTINGS, "node", _Settings(self._last_port, user_id))
             self._user_id = user_id
             self._node.allow_route_user(user_id)
         self._set(service_id, dict.fromkeys(gone) | found)
@@ -95,7 +103,7 @@ class RouteTargets:
         for service_id in self._entries.keys() - service_ids:
             self._set(service_id, dict.fromkeys(self._entries[service_id]))
 
-    def _entry(self, target: RouteTarget, known: _Entry | None) -> _Entry | None:
+    def _entry(self, service_id: str, target: RouteTarget, known: _Entry | None) -> _Entry | None:
         router = self._routers.get(target.network_id)
         if router is None or (known is not None and self._state(known) is not None):
             return known
@@ -105,7 +113,7 @@ class RouteTargets:
         while True:
             self._last_port = self._last_port + 1 if self._last_port < _LAST_PORT else _FIRST_PORT
             if self._last_port not in self._used_ports:
-                return _Entry(target, format_address(state.route_address), self._last_port)
+                return _Entry(service_id, target, format_address(state.route_address), self._last_port)
 
     def _state(self, entry: _Entry) -> FamilyState | None:
         """Returns the part of a router that serves an entry. Its network may have left the node since."""
@@ -131,7 +139,7 @@ class RouteTargets:
                 self._store.remove(_KIND, name)
                 known.pop(key, None)
             elif entry != known.get(key):
-                self._store.save(_KIND, name, {"service_id": service_id, **fields_of(entry)})
+                self._store.save(_KIND, name, entry)
                 known[key] = entry
         if not known:
             del self._entries[service_id]
@@ -142,12 +150,11 @@ class RouteTargets:
             state.change_routes(old.get(state, {}).keys(), new.get(state, {}))
 
 
-def _read_settings(value: object) -> tuple[int, int]:
-    fields = Fields(value, "stored settings")
-    return fields.integer("last_port", _FIRST_PORT, _LAST_PORT), fields.integer("user_id", 0, limits.MAX_USER_ID)
+def _read_settings(value: object) -> _Settings:
+    return read(value, _Settings, "stored settings")
 
 
-def _read_entry(value: object) -> tuple[str, _Entry]:
-    fields = Fields(value, "stored target")
-    target, port = fields.value("target", read_route_target), fields.integer("port", _FIRST_PORT, _LAST_PORT)
-    return fields.identifier("service_id"), _Entry(target, fields.text("address"), port)
+def _read_entry(value: object) -> _Entry:
+    entry = read(value, _Entry, "stored target")
+    check_route_target(entry.target, "stored target")
+    return entry

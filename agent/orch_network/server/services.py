@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from orch_network import limits
 from orch_network.addresses import parse_address
 from orch_network.datapath.router import Router
 from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded
-from orch_network.fields import Fields, read_identifier
+from orch_network.fields import Id, Version, read
 from orch_network.protocol import Service
 from orch_network.store import DesiredStateStore
-from orch_network.validation import read_service
+from orch_network.validation import check_service
 
 _KIND: Final = "service"
+
+
+class _Stored(Struct, frozen=True, omit_defaults=True):
+    """A service in the journal. With ``removed``, it is a patch of the version ``base``."""
+
+    network_id: Id
+    service: Service
+    removed: Annotated[tuple[Id, ...], Meta(max_length=2 * limits.MAX_ENDPOINTS)] | None = None
+    base: Version = 0
 
 
 class Services:
@@ -45,13 +56,15 @@ class Services:
     def load(self) -> dict[str, list[Service]]:
         """Loads the services from disk into the zones at startup, and returns them by network ID."""
         found: dict[str, dict[str, Service]] = {}
-        for network_id, service, removed, base in self._store.load(_KIND, _read_stored):
-            if network_id in self._zones:
-                known = found.setdefault(network_id, {})
-                if removed is None:
-                    known[service.id] = service
-                elif service.id in known and known[service.id].version == base:  # otherwise a line was damaged
-                    known[service.id] = known[service.id].patched(service, removed)
+        for stored in self._store.load(_KIND, _read_stored):
+            if stored.network_id not in self._zones:
+                continue
+            known = found.setdefault(stored.network_id, {})
+            current = known.get(stored.service.id)
+            if stored.removed is None:
+                known[stored.service.id] = stored.service
+            elif current is not None and current.version == stored.base:  # otherwise a line was damaged
+                known[current.id] = current.patched(stored.service, stored.removed)
         for network_id, known in found.items():
             for service in known.values():
                 self._zones[network_id].put(service)
@@ -99,11 +112,12 @@ class Services:
             # The managers have reassigned the VIP, and the other service's change has not arrived yet.
             outdated = replace(router.services[holder], vip="", vip6="", version=0)
             self.put(network_id, outdated)
-        key, whole = f"{network_id}+{patch.id}", {"network_id": network_id, "service": service}
+        key = f"{network_id}+{patch.id}"
+        whole = _Stored(network_id, service)
         if current is None or service is patch or not base:
             self._store.save(_KIND, key, whole)
         else:
-            change = {**whole, "service": patch, "removed": [*(removed or ())], "base": current.version}
+            change = _Stored(network_id, patch, tuple(removed or ()), base=current.version)
             self._store.amend(_KIND, key, change, whole)
         self._zones[network_id].put(service)
         router.put_services([service], [])
@@ -123,11 +137,10 @@ class Services:
             self._store.remove(_KIND, f"{router.network.id}+{service_id}")
 
 
-def _read_stored(value: object) -> tuple[str, Service, tuple[str, ...] | None, int]:
-    fields = Fields(value, "stored service")
-    removed = fields.optional_objects("removed", 2 * limits.MAX_ENDPOINTS, read_identifier)
-    base = fields.integer("base", 0, limits.MAX_VERSION, 0)
-    return fields.identifier("network_id"), fields.value("service", read_service), removed, base
+def _read_stored(value: object) -> _Stored:
+    stored = read(value, _Stored, "stored service")
+    check_service(stored.service, "stored service")
+    return stored
 
 
 def _check(router: Router, service: Service) -> None:

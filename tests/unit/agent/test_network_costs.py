@@ -19,6 +19,7 @@ from orch_agent.packet_client import PacketLink
 from orch_network import protocol, validation
 from orch_network.datapath.remotes import Remotes
 from orch_network.dns.zone import Zone
+from orch_network.fields import read
 from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints, TaskEndpoint
 from orch_proto.objects_pb2 import Network
@@ -43,7 +44,8 @@ class NetworkProcess:
         self.received_bytes += len(json.dumps(fields))
         self.reached.append(len(self._peers) if self._services else 0)
         if operation == protocol.OP_SERVICE_PATCH:
-            service = validation.read_service(fields["service"])
+            service = read(fields["service"], protocol.Service, "service")
+            validation.check_service(service, "service")
             if fields["base"]:
                 service = self._services[service.id].patched(service, fields.get("removed", ()))
             self._services[service.id] = service

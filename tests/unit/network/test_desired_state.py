@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import tempfile
-from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_network import limits, protocol
+from orch_network import fields, limits, protocol
 from orch_network.addresses import IPV4, IPV6, parse_subnet
 from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.tables import change_elements
@@ -23,7 +22,20 @@ from orch_network.kernel.nftables import NftBatch
 from orch_network.netd import parse_options
 from orch_network.protocol import Endpoint, Network, PublishedPort, Service, Task, TaskAddress, to_json
 from orch_network.store import DesiredStateStore
-from orch_network.validation import read_network, read_port, read_service, read_task
+from orch_network.validation import check_network, check_service, read_port, read_task
+
+
+def read_network(value: object) -> Network:
+    network = fields.read(value, Network, "network")
+    check_network(network, "network")
+    return network
+
+
+def read_service(value: object) -> Service:
+    service = fields.read(value, Service, "service")
+    check_service(service, "service")
+    return service
+
 
 VALUES = [
     (read_network, Network("n1", "stack_front", "10.0.1.0/24", "10.0.1.1", internal=True, mtu=1450)),
@@ -42,12 +54,23 @@ def test_values_round_trip(read: object, value: object) -> None:
 @pytest.mark.parametrize(("read", "value"), VALUES)
 def test_unknown_keys_and_wrong_types_are_rejected(read: object, value: object) -> None:
     """An unknown key or a field of the wrong type raises InvalidRequest."""
-    good = asdict(value)  # type: ignore[call-overload]
-    with pytest.raises(InvalidRequest, match="unknown key 'more'"):
+    good = to_json(value)
+    with pytest.raises(InvalidRequest, match="unknown field `more`"):
         read(good | {"more": 1})  # type: ignore[operator]
     for key in good:
         with pytest.raises(InvalidRequest):
             read(good | {key: {"wrong": "type"}})  # type: ignore[operator]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"task_id": text} for text in ("", "../a", "a/b", ".a", "a\n", "a" * 101)]
+    + [{"stack_id": "a+b"}, {"resolvers": ["192.0.2.1"] * 4}, {"\ud800": 1}],
+)
+def test_ids_and_lists_are_bounded(change: dict[str, object]) -> None:
+    """An ID is safe as a file name, and a list has a limit."""
+    with pytest.raises(InvalidRequest):
+        read_task(to_json(Task("t", ())) | change)
 
 
 JSON = st.recursive(

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from orch_network.addresses import IPV4, IPV6, Family
 from orch_network.protocol import PublishedPort

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import socket
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from orch_network.datapath.balancing import LoadBalancer
 from orch_network.datapath.rules import ROUTER_BACKENDS
