@@ -4,8 +4,7 @@
 
 The baseline (`container_floor.c`) makes only the system calls of a start. It is timed from its `main` to the
 container's first instruction, and orch from just before the request. Isolation is as in `container_start.py`. Batches
-are timed from the first start to the last exit. "Again" repeats a batch a few seconds later, because the supervisor
-keeps a larger pool of spare children for ten minutes after a burst.
+are timed from the first start to the last exit. "Again" repeats a batch a few seconds later.
 """
 
 from __future__ import annotations

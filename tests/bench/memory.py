@@ -1,28 +1,35 @@
-"""Measures orch's memory use on a single node with 100 sleeping tasks.
+"""Measures orch's memory use on a single node: fresh, with 100 sleeping tasks, at its peak, and after the work.
 
     python tests/bench/memory.py [--tasks 100] [--peer]
 
 Reports PSS from smaps_rollup, which divides shared memory among the processes. Task processes are listed separately.
---peer then runs the same tasks on Docker Swarm, and counts dockerd, containerd and the shims.
+The work is a build, a deployment and its removal. The peak is the highest of the samples taken meanwhile.
+--peer runs the same tasks on Docker Swarm, which imports their image, and counts dockerd, containerd and the shims.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
+import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison, dockerd
-from bench.playground_setup import SLEEPER, bench_playground
+from bench.playground_setup import SLEEPER, bench_playground, build_image
 from cluster.playground_driver import MODULES, Playground, command_line
+from orch_agent.image_jobs.pool import IDLE_TIMEOUT_S
 from orch_playground.cleanup import processes_in_cgroups
 from orch_playground.processes import all_pids, in_network_namespace
 
 SETTLE_S = 10.0
+SAMPLE_INTERVAL_S = 0.5
+FRESH, PEAK, SETTLED = "of a fresh node", "at the peak", "settled after work"
 
 
 def pss_bytes(pid: int) -> int:
@@ -45,7 +52,9 @@ def by_part(playground: Playground) -> dict[str, list[int]]:
         if "orch-fork" in args or "orch-pipes" in args:
             part = "supervisor"
         if part is None:
-            part = "orchd" if any(word.endswith("/orchd") for word in args) else "tasks" if pid in tasks else "others"
+            part = "tasks" if pid in tasks else "others"
+            if any(word.endswith("/orchd") for word in args):
+                part = "orchd"
         found.setdefault(part, []).append(pss_bytes(pid))
     return found
 
@@ -59,32 +68,84 @@ def swarm_mib(peer: dockerd.Docker) -> float:
     return total / 2**20
 
 
+def orch_mib(parts: dict[str, list[int]]) -> float:
+    """Returns the PSS of orch's own processes."""
+    return sum(sum(values) for part, values in parts.items() if part != "tasks") / 2**20
+
+
+def print_parts(playground: Playground, moment: str) -> float:
+    """Prints the PSS of each component, and returns orch's total in MiB."""
+    parts = by_part(playground)
+    print(f"Memory {moment}:")
+    for part, values in sorted(parts.items()):
+        print(f"  {part:<12} {sum(values) / 2**20:8.1f} MiB in {len(values)} processes")
+    print(f"  {'orch total':<12} {orch_mib(parts):8.1f} MiB", flush=True)
+    return orch_mib(parts)
+
+
+@contextmanager
+def sampling(measure: Callable[[], float]) -> Iterator[list[float]]:
+    """Yields a list that collects measurements while the block runs."""
+    samples: list[float] = []
+    done = threading.Event()
+
+    def collect() -> None:
+        while not done.wait(SAMPLE_INTERVAL_S):
+            samples.append(measure())
+
+    with ThreadPoolExecutor(1) as threads:
+        collecting = threads.submit(collect)
+        try:
+            yield samples
+        finally:
+            done.set()
+        collecting.result()
+
+
+def work_on_orch(playground: Playground, tasks: int) -> dict[str, float]:
+    """Does the work, and returns the MiB at each moment."""
+    time.sleep(SETTLE_S)
+    fresh = print_parts(playground, FRESH)
+    with sampling(lambda: orch_mib(by_part(playground))) as samples:
+        build_image(playground)
+        playground.deploy("memory", SLEEPER.format(replicas=tasks, delay="0s"), limit_s=120)
+        time.sleep(SETTLE_S)
+        loaded = print_parts(playground, f"with {tasks} tasks")
+        playground.orch("stack", "rm", "memory")
+    return {FRESH: fresh, f"with {tasks} tasks": loaded, PEAK: max(loaded, *samples)}
+
+
+def work_on_swarm(peer: dockerd.Docker, tasks: int) -> dict[str, float]:
+    """Does the work, and returns the MiB at each moment."""
+    time.sleep(SETTLE_S)
+    fresh = swarm_mib(peer)
+    with sampling(lambda: swarm_mib(peer)) as samples:
+        peer.deploy("memory", tasks)
+        time.sleep(SETTLE_S)
+        loaded = swarm_mib(peer)
+        peer.remove("memory")
+    return {FRESH: fresh, f"with {tasks} tasks": loaded, PEAK: max(loaded, *samples)}
+
+
 def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tasks", type=int, default=100)
     parser.add_argument("--peer", action="store_true", help="compare with Docker Swarm")
     options = parser.parse_args()
-    totals_mib = {}
-    with bench_playground() as playground:
-        for count in (0, options.tasks):
-            if count:
-                playground.deploy("memory", SLEEPER.format(replicas=count, delay="0s"), limit_s=120)
-            time.sleep(SETTLE_S)
-            print(f"with {count} tasks:")
-            total = 0
-            for part, values in sorted(by_part(playground).items()):
-                print(f"  {part:<12} {sum(values) / 2**20:8.1f} MiB in {len(values)} processes")
-                total += 0 if part == "tasks" else sum(values)
-            print(f"  {'orch total':<12} {total / 2**20:8.1f} MiB")
-            totals_mib[count] = total / 2**20
-    if options.peer:
-        with dockerd.swarm() as peer:
-            for count, ours in totals_mib.items():
-                if count:
-                    peer.deploy("memory", count)
-                time.sleep(SETTLE_S)
-                comparison.report(f"Memory with {count or 'no'} tasks", "Swarm", [ours], [swarm_mib(peer)], "MiB")
+    with ExitStack() as stack:
+        playground = stack.enter_context(bench_playground(with_image=False))
+        ours = work_on_orch(playground, options.tasks)
+        print(f"Memory {PEAK}: {ours[PEAK]:.1f} MiB")
+        if options.peer:
+            peer = stack.enter_context(dockerd.swarm())
+            theirs = work_on_swarm(peer, options.tasks)
+        time.sleep(IDLE_TIMEOUT_S + SETTLE_S)  # until the fork server of image jobs has exited
+        ours[SETTLED] = print_parts(playground, SETTLED)
+        if options.peer:
+            theirs[SETTLED] = swarm_mib(peer)
+            for moment, mib in ours.items():
+                comparison.report(f"Memory {moment}", "Swarm", [mib], [theirs[moment]], "MiB")
 
 
 if __name__ == "__main__":

@@ -35,13 +35,14 @@ def build_image(playground: Playground) -> None:
 
 
 @contextmanager
-def bench_playground(workers: int = 0) -> Iterator[Playground]:
+def bench_playground(workers: int = 0, *, with_image: bool = True) -> Iterator[Playground]:
     """Runs a temporary playground with one manager."""
     with tempfile.TemporaryDirectory() as directory:
         playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory), workers=workers)
         playground.up()
         try:
-            build_image(playground)
+            if with_image:
+                build_image(playground)
             yield playground
         finally:
             playground.down()

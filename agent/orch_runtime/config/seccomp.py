@@ -8,7 +8,6 @@ import os
 from collections.abc import Mapping
 
 from orch_kernel.descriptors import memfd_create
-from orch_runtime.config.filter_compaction import compact
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig, SupervisorRefused
 
@@ -153,7 +152,7 @@ def compile_filter(document: Mapping[str, object], path: str = "linux.seccomp") 
         try:
             if library.seccomp_export_bpf(context, fd) < 0:
                 raise InvalidConfig(path, "libseccomp cannot compile the filter")
-            return compact(os.pread(fd, os.fstat(fd).st_size, 0)), flags
+            return os.pread(fd, os.fstat(fd).st_size, 0), flags
         finally:
             os.close(fd)
     finally:

@@ -19,7 +19,6 @@ from orch_runtime.keeper import start_time
 from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
-from orch_runtime.supervisor.pool_size import StartRate
 from orch_runtime.supervisor.quota_groups import QuotaGroups
 
 TYPE_CHECKING = False
@@ -106,7 +105,7 @@ class ChildPool:
         self._cgroups = cgroups
         self.groups = QuotaGroups(cgroups)
         self._base = base
-        self._start_rate = StartRate(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+        self._size = size
         self._is_closed = False
         self._host_mounts_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
         self._controllers = cgroups.container_mounts()
@@ -117,7 +116,6 @@ class ChildPool:
         self._device_rules: list[str] = []
         self._failures = 0
         self._paused_until = 0.0
-        self._refill_at = float("inf")
         self.hits = 0
         self.misses = 0
 
@@ -217,7 +215,6 @@ class ChildPool:
             return self.spawn(
                 plan["stage"], plan["stage_key"], netns=netns, shared=plan["shared"], group=group, device_rules=rules
             )
-        self._start_rate.record_start(time.monotonic())
         self._stages, self._stage_key = plan["stage"], plan["stage_key"]
         self._wants_netns = plan["network"] == "new"
         self._device_rules = plan["limits"].get("devices", [])
@@ -246,14 +243,7 @@ class ChildPool:
                 self._idle.remove(child)
                 self.discard(child)
                 return True
-        target_size, maximum = self._start_rate.target_size(now)
-        if len(self._idle) > maximum:
-            self.discard(self._idle.pop())
-            return True
-        if len(self._idle) == maximum:
-            self._start_rate.record_refill()
-        if len(self._idle) >= target_size:
-            self._schedule_refill(now, self._start_rate.next_change_s(now))
+        if len(self._idle) >= self._size:
             return False
         try:
             child = self.spawn(self._stages, self._stage_key, netns=self._wants_netns)
@@ -264,17 +254,6 @@ class ChildPool:
         child.oom_fd = self._cgroups.watch_oom(child.cgroup)
         self._idle.append(child)
         return True
-
-    def _schedule_refill(self, now: float, delay_s: float | None) -> None:
-        """Wakes the loop, and therefore `refill`, when the target pool size next changes."""
-        if delay_s is None or now + delay_s >= self._refill_at:
-            return
-        self._refill_at = now + delay_s
-
-        def wake() -> None:
-            self._refill_at = float("inf")
-
-        self._loop.after(delay_s, wake)
 
     def discard(self, child: Child) -> None:
         """Kills a child that will not become a container, and removes its cgroup."""

@@ -1,20 +1,16 @@
-"""Seccomp profiles, the default filter and filter compaction."""
+"""Seccomp profiles and the default filter."""
 
 from __future__ import annotations
 
 import errno
-import random
 import struct
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.config import DEFAULT_CAPABILITIES, filter_compaction, seccomp
+from orch_runtime.config import DEFAULT_CAPABILITIES, seccomp
 from orch_runtime.config.default_seccomp import default_profile
-from orch_runtime.config.filter_compaction import compact
 from orch_runtime.config.seccomp_profile import Host, read_profile, resolve_profile
 from orch_runtime.errors import InvalidConfig
 
@@ -96,83 +92,9 @@ def test_only_leases_are_refused_by_fcntl(architecture: int, fcntl: int) -> None
 
 
 @pytest.mark.parametrize("capabilities", [(), DEFAULT_CAPABILITIES, tuple(NUMBERS)], ids=["none", "default", "all"])
-def test_compaction_preserves_verdicts(capabilities: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Compaction preserves the verdict for known and unknown calls, on each architecture and with arguments."""
-    short = default_filter(*capabilities)
-    monkeypatch.setattr(seccomp, "compact", lambda program: program)
-    long = default_filter(*capabilities)
-    assert len(short) < 0.6 * len(long)
-    draw = random.Random(7)
-    numbers = [
-        *range(1024),
-        0x3FFFFFFF,
-        0x40000000,
-        0x40000001,
-        0xFFFFFFFF,
-        *(draw.getrandbits(32) for _ in range(200)),
-    ]
-    interesting = [0, 1, 8, 17, 40, 41, 0x20000, 0x20008, 0x7E020000, 0x10000011, 0xFFFFFFFF, 1 << 32, (1 << 64) - 1]
-    for architecture in (X86_64, I386, OTHER, 0):
-        for number in numbers:
-            for first in (draw.choice(interesting), draw.getrandbits(64), 0x20000):
-                arguments = (first, draw.choice(interesting), draw.getrandbits(64))
-                assert verdict(short, number, *arguments, architecture=architecture) == verdict(
-                    long, number, *arguments, architecture=architecture
-                ), (architecture, number, arguments)
-
-
-_ACTIONS = st.sampled_from(["SCMP_ACT_ALLOW", "SCMP_ACT_ERRNO", "SCMP_ACT_KILL_PROCESS", "SCMP_ACT_LOG"])
-_CALLS = ["read", "write", "open", "clone", "socket", "ioctl", "personality", "mount", "openat2", "clone3", "futex"]
-_ARGUMENT = st.fixed_dictionaries(
-    {
-        "index": st.integers(0, 2),
-        "value": st.sampled_from([0, 1, 2, 255, 1 << 31, 1 << 33]),
-        "op": st.sampled_from([*seccomp._OPERATORS]),
-    }
-)
-_RULE = st.fixed_dictionaries(
-    {
-        "names": st.lists(st.sampled_from(_CALLS), min_size=1, max_size=4),
-        "action": _ACTIONS,
-        "args": st.lists(_ARGUMENT, max_size=2),
-    }
-)
-
-
-@given(st.lists(_RULE, max_size=8), _ACTIONS, st.integers(0, 1 << 32))
-def test_compaction_preserves_random_profiles(rules: list[dict[str, Any]], default: str, seed: int) -> None:
-    """Compaction preserves the verdicts of random profiles that libseccomp accepts."""
-    keep = seccomp.compact
-    document = {"defaultAction": default, "architectures": ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"], "syscalls": rules}
-    try:
-        seccomp.compact = lambda program: program
-        try:
-            long = seccomp.compile_filter(document)[0]
-        except InvalidConfig:
-            return
-    finally:
-        seccomp.compact = keep
-    short = compact(long)
-    assert len(short) <= len(long)
-    draw = random.Random(seed)
-    values = [0, 1, 2, 3, 255, 256, 1 << 31, 1 << 33, (1 << 33) + 1]
-    for number in (0, 1, 2, 16, 41, 54, 56, 135, 165, 202, 435, 437, 120, 359, 999):
-        for architecture in (X86_64, I386, OTHER):
-            arguments = [draw.choice(values) for _ in range(3)]
-            assert verdict(short, number, *arguments, architecture=architecture) == verdict(
-                long, number, *arguments, architecture=architecture
-            )
-
-
-def test_unsupported_programs_are_unchanged() -> None:
-    """Programs with arithmetic or out-of-range jumps are returned unchanged."""
-    arithmetic = (
-        struct.pack("=HBBI", 0x20, 0, 0, 0) + struct.pack("=HBBI", 0x04, 0, 0, 1) + struct.pack("=HBBI", 6, 0, 0, 0)
-    )
-    assert compact(arithmetic) == arithmetic
-    beyond = struct.pack("=HBBI", 0x05, 0, 0, 7)
-    assert compact(beyond) == beyond
-    assert filter_compaction.MAX_INSTRUCTIONS == 4096
+def test_default_filter_fits_the_kernel(capabilities: tuple[str, ...]) -> None:
+    """The kernel loads at most 4,096 instructions of eight bytes."""
+    assert len(default_filter(*capabilities)) <= 4096 * 8
 
 
 def resolved(**profile: Any) -> dict[str, Any]:
