@@ -12,6 +12,7 @@ from typing import Final
 from orch_compose.attributes.service import SERVICE
 from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Support, Table
+from orch_model.services.settings import SETTINGS
 
 BEGIN: Final = "<!-- generated from the loader's table: begin -->"
 END: Final = "<!-- generated from the loader's table: end -->"
@@ -40,8 +41,16 @@ def render() -> str:
             lines.append(f"| `{path}` | {_MARKS[attribute.support]} | {note} |".replace("|  |", "| |"))
         lines.append("")
     summary = "; ".join(f"{counts[support]} {support.value}" for support in Support if support in counts)
-    lines += [f"Total: {summary}.", "", END]
+    lines += [f"Total: {summary}.", "", *_settings(), "", END]
     return "\n".join(lines)
+
+
+def _settings() -> Iterator[str]:
+    yield from ("### Labels and flags for x-orch", "", "| Key | Service label | Flag |", "|---|---|---|")
+    for name, setting in sorted(SETTINGS.items()):
+        value = setting.syntax.metavar.replace("|", "` or `")
+        flags = ", ".join(f"`{flag}`" for flag in setting.flags)
+        yield f"| `{name}` | `{setting.label}`: `{value}` | {flags} |"
 
 
 def _rows(table: Table, prefix: str) -> Iterator[tuple[str, Attribute]]:

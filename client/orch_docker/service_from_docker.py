@@ -13,7 +13,6 @@ from orch_docker.merging import apply_changes
 from orch_docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_docker.service_fields import SERVICE, TASK
 from orch_docker.service_to_docker import service_spec_document, with_defaults
-from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text, setting_label
 from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
@@ -21,6 +20,7 @@ from orch_model.network.published_ports import is_wildcard
 from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
 from orch_model.services.pods import partner_of
 from orch_model.services.port_checks import has_port_check, set_port_check
+from orch_model.services.settings import SETTINGS, Setting, ignored_labels
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -94,20 +94,35 @@ def _is_sharer_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: Ma
 
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
     """Replaces each ``x-orch`` setting whose label has been added, changed or removed. Yields warnings."""
-    is_checked = has_port_check(spec.task.container.healthcheck)
-    for setting in SETTINGS:
-        old, new = (item.annotations.labels.get(setting_label(setting)) for item in (stored, spec))
-        # A route without a port follows the published one.
-        follows = new and setting == "routes" and tcp_targets(spec.endpoint.ports) - tcp_targets(stored.endpoint.ports)
-        try:
-            if old != new or follows or (new and setting == "healthcheck" and not is_checked):
-                set_from_text(spec, setting, new or "")
-        except ValueError as error:
-            raise body.error("Labels", f"{setting_label(setting)}={new}: {error}") from error
+    for setting in SETTINGS.values():
+        if _is_label_due(setting, spec, stored):
+            text = spec.annotations.labels.get(setting.label, "")
+            try:
+                setting.set_from_text(spec, text)
+            except ValueError as error:
+                raise body.error("Labels", f"{setting.label}={text}: {error}") from error
     yield from ignored_labels(spec)
-    kept = {*map(route_name, spec.endpoint.routes)}
-    for name in (name for name in map(route_name, stored.endpoint.routes) if name not in kept):
-        yield f"{name} is no longer routed to this service: the label {setting_label('routes')} does not list it"
+    kept = set(map(route_name, spec.endpoint.routes))
+    for name in map(route_name, stored.endpoint.routes):
+        if name not in kept:
+            yield f"{name} is no longer routed to this service: the label {SETTINGS['routes'].label} does not list it"
+
+
+def _is_label_due(setting: Setting, spec: ServiceSpec, stored: ServiceSpec) -> bool:
+    """Returns whether a label, or its absence, replaces the setting. Otherwise it stays, however it was made."""
+    text = spec.annotations.labels.get(setting.label)
+    if setting.name == "max_concurrent" and setting.value(spec) != setting.value(stored):
+        # Docker's format has this field, and `docker stack deploy` always fills it in. It counts only without a label.
+        return bool(text)
+    if text != stored.annotations.labels.get(setting.label):
+        return True
+    if text and setting.name == "routes":
+        # A route without a port follows the published one.
+        return bool(tcp_targets(spec.endpoint.ports) - tcp_targets(stored.endpoint.ports))
+    if text and setting.name == "healthcheck":
+        # Each deploy sends the file's test again, which has just replaced the label's check.
+        return not has_port_check(spec.task.container.healthcheck)
+    return False
 
 
 def _mark_image_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:

@@ -172,3 +172,28 @@ def test_a_changed_network_is_reported(playground: Playground, api: ApiClient, d
         deploy("{}", "new")
     finally:
         assert "Removing network renet_default\n" in docker("stack", "rm", "renet").stdout
+
+
+@pytest.mark.promise
+def test_docker_keeps_a_schedule_that_is_a_label(playground: Playground, docker: DockerCli, file: Path) -> None:
+    """The job waits for its time through deploys and updates. Without the label, it is an ordinary job and runs."""
+    text = """
+services:
+  job: {image: "test:1", command: sleep 0, deploy: {mode: replicated-job, labels: {%s}}}
+secrets: {key: {file: ./content}}
+"""
+    variable = "orch.secret_environment: KEY=both_key"
+    deploy = ("stack", "deploy", "-c", str(file), "both")
+    file.write_text(text % f"{variable}, orch.schedule: '0 25 * * *'")
+    assert "bad hour" in docker(*deploy, ok=False).stderr
+    file.write_text(text % f"{variable}, orch.schedule: '0 3,15 29 2 *,time_zone=Asia/Tokyo'")
+    for command in (deploy, ("service", "update", "--env-add", "A=1", "both_job"), deploy):
+        docker(*command)
+        spec = playground.services()["both_job"].spec
+        assert (spec.schedule.cron, spec.schedule.time_zone) == ("0 3,15 29 2 *", "Asia/Tokyo")
+        assert spec.task.container.secret_env[0].secret_id
+        assert not playground.tasks("both_job")
+    file.write_text(text % variable)
+    docker(*deploy)
+    assert not playground.services()["both_job"].spec.HasField("schedule")
+    wait_for(lambda: playground.tasks("both_job"), "the job to run")

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
-from orch_cli.service_flags.extensions import EXTENSION_FLAGS, apply_extension_flag
+from orch_cli.service_flags.extensions import EXTENSION_FLAGS, apply_extension_flag, remove_label
 from orch_cli.service_flags.secret_variables import add_variables, remove_variables
 from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
 from orch_cli.service_flags.values import JsonObject, capability, is_id_of, locate
@@ -16,8 +16,10 @@ from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
+from orch_model.services.settings import SETTINGS
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+from orch_proto.types_pb2 import SecretVariable
 
 
 def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[ServiceFlag]:
@@ -71,14 +73,13 @@ def build_spec(
         attachment["Target"] = names.get(attachment["Target"], attachment["Target"])
     for name in given.keys() & {"--network-add", "--network-rm"}:
         given[name] = [_network_name(text, names) for text in given[name]]
-    variables = copy.deepcopy(stored.task.container) if stored else ContainerSpec()
-    for name, edit in (("--secret-rm", remove_variables), ("--secret-add", add_variables), ("--secret", add_variables)):
-        if files := edit(variables, given.pop(name, ())):
-            given[name] = files
+    variables = _take_secret_variables(given, stored.task.container if stored else ContainerSpec())
     _clear_overridden(document, given, no_healthcheck=arguments.no_healthcheck)
     flags = [flag for flag in _flags_of(command) if flag.names in given]
     warnings = [warning for flag in flags for warning in _apply(document, flag, given[flag.names])]
-    _move_counts(document["Mode"], is_new=stored is None)
+    if "--max-concurrent" in given and "ReplicatedJob" not in document["Mode"]:
+        raise UsageError("cannot use --max-concurrent", "the service's mode is not replicated-job", "omit it")
+    _move_replicas(document["Mode"], is_new=stored is None)
     try:
         spec, ignored = read_service_spec(Document(document), stored, networks)
     except InvalidDocumentError as error:
@@ -86,13 +87,25 @@ def build_spec(
         raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
     for flag in (flag for flag in _flags_of(command, EXTENSION_FLAGS) if flag.names in given):
         warnings += apply_extension_flag(spec, flag, given)
-    spec.task.container.ClearField("secret_env")
-    spec.task.container.secret_env.extend(variables.secret_env)
+    if variables is not None:
+        warnings += remove_label(spec, SETTINGS["secret_environment"], "--secret")
+        spec.task.container.ClearField("secret_env")
+        spec.task.container.secret_env.extend(variables)
     if "--domainname" in given:  # Docker's format has no such field
         spec.task.container.domainname = given["--domainname"]
     if "@" not in given.get("--image", "@"):
         spec.task.container.image_digest = ""  # the tag may have moved
     return spec, [*warnings, *ignored, *_set_swap(spec, document["TaskTemplate"].get("Resources", {}))]
+
+
+def _take_secret_variables(given: dict[str, Any], stored: ContainerSpec) -> list[SecretVariable] | None:
+    """Returns the secret variables if the flags change them. Only the secrets that are files stay in `given`."""
+    edited = copy.deepcopy(stored)
+    for name, edit in (("--secret-rm", remove_variables), ("--secret-add", add_variables), ("--secret", add_variables)):
+        files = edit(edited, given.pop(name, ()))
+        if files:
+            given[name] = files
+    return None if edited == stored else list(edited.secret_env)
 
 
 def _network_name(text: str, names: Mapping[str, str]) -> str:
@@ -170,17 +183,14 @@ def _add(items: Any, flag: ServiceFlag, value: Any) -> None:
             items.append(item)
 
 
-def _move_counts(mode: JsonObject, *, is_new: bool) -> None:
-    replicas, concurrent = mode.pop("Replicas", None), mode.pop("MaxConcurrent", None)
-    if (job := mode.get("ReplicatedJob")) is not None:
+def _move_replicas(mode: JsonObject, *, is_new: bool) -> None:
+    replicas = mode.pop("Replicas", None)
+    job = mode.get("ReplicatedJob")
+    if job is not None:
         if is_new:
             job.update(dict.fromkeys(("TotalCompletions", "MaxConcurrent"), 1 if replicas is None else replicas))
         elif replicas is not None:
             job["TotalCompletions"] = replicas
-        if concurrent is not None:
-            job["MaxConcurrent"] = concurrent
-    elif concurrent is not None:
-        raise UsageError("cannot use --max-concurrent", "the service's mode is not replicated-job", "omit it")
     elif replicas is not None:
         if "Replicated" not in mode:
             raise UsageError("cannot use --replicas", "a global service runs one task per node", "omit it")

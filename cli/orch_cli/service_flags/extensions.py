@@ -1,4 +1,4 @@
-"""The flags that Docker's services have no fields for. They change the spec itself."""
+"""The flags for orch's own settings and for GPUs. They change the spec itself, not Docker's form of it."""
 
 from __future__ import annotations
 
@@ -9,44 +9,53 @@ from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.service_flags.table import FlagType, ServiceFlag
 from orch_cli.service_flags.values import gpus
 from orch_model.devices import is_gpu
-from orch_model.ingress.one_line import SETTINGS, parse_routes, set_from_text, setting_label
+from orch_model.ingress.one_line import parse_routes
 from orch_model.ingress.syntax import route_name
+from orch_model.services.setting_syntax import Syntax
+from orch_model.services.settings import SETTINGS, Setting
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
-_ROUTES: Final = FlagType("HOST[/PATH][,port=PORT,...]", collection=list, removal_metavar="HOST[/PATH]")
+_ROUTES: Final = FlagType(SETTINGS["routes"].syntax.metavar, collection=list, removal_metavar="HOST[/PATH]")
+
+
+def _flag_of(setting: Setting) -> ServiceFlag:
+    text = setting.help.replace("`", "").replace("%", "%%")  # argparse takes it as a format string
+    return ServiceFlag(" ".join(setting.flags), setting.name, FlagType(setting.syntax.metavar), f"{text} ('': unset)")
+
+
 #: The path of each is its key in a stack file, without ``x-orch``.
 EXTENSION_FLAGS: Final = (
     ServiceFlag("--route", "routes", _ROUTES, "a host to serve over HTTPS"),
-    ServiceFlag("--idle-after", "idle_after", FlagType("DURATION"), "scale to zero without requests (0: never)"),
-    ServiceFlag(
-        "--canary",
-        "canary",
-        FlagType("REPLICAS[,traffic=10%][,promote_after=10m]"),
-        "stop updates after this many tasks (0: never)",
-    ),
+    *(_flag_of(setting) for setting in SETTINGS.values() if isinstance(setting.syntax, Syntax)),
     ServiceFlag("--health-http", "healthcheck", FlagType("[PORT]/PATH", "http={}".format), "HTTP health check, or off"),
     ServiceFlag("--health-tcp", "healthcheck", FlagType("PORT", "tcp={}".format), "TCP health check, or off"),
-    ServiceFlag("--autoscale", "autoscale", FlagType("min=1,max=5,cpu=70%"), "follow a cpu or requests target, or off"),
     ServiceFlag("--gpus", "gpus", FlagType("all|COUNT|device=ID"), "GPUs for each task (0: none)"),
 )
 
 
 def apply_extension_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[str, Any]) -> Iterator[str]:
     """Applies one of `EXTENSION_FLAGS`, and yields warnings."""
-    if flag.path in SETTINGS and (label := setting_label(flag.path)) in spec.annotations.labels:
-        del spec.annotations.labels[label]
-        yield f"{flag.names} replaces the label {label}, which has been removed"
-    for text in given[flag.names] if flag.type.collection else [given[flag.names]]:
+    if flag.path in SETTINGS:
+        yield from remove_label(spec, SETTINGS[flag.path], flag.names)
+    texts = given[flag.names] if flag.type.collection else [given[flag.names]]
+    for text in texts:
         try:
             if flag.type.collection:
                 yield from _edit_routes(spec, text, is_removal=flag.names.endswith("-rm"))
             elif flag.path == "gpus":
                 _set_gpus(spec.task.container, text)
             else:
-                set_from_text(spec, flag.path, flag.type.parse(text))
+                SETTINGS[flag.path].set_from_text(spec, flag.type.parse(text))
         except ValueError as error:
             advice = f"use {flag.names} {flag.type.metavar}"
             raise UsageError(f"invalid {flag.names} {text!r}", str(error), advice, status=EXIT_UNKNOWN_FLAG) from error
+
+
+def remove_label(spec: ServiceSpec, setting: Setting, flag_name: str) -> Iterator[str]:
+    """Removes the label of a setting that a flag changes, since it would no longer be true. Yields a warning."""
+    if setting.label in spec.annotations.labels:
+        del spec.annotations.labels[setting.label]
+        yield f"{flag_name} replaces the label {setting.label}, which has been removed"
 
 
 def _set_gpus(container: ContainerSpec, text: str) -> None:

@@ -148,14 +148,13 @@ def _rollout_flags(name: str, actions: str) -> tuple[ServiceFlag, ...]:
     )
 
 
-#: Flags are applied in this order. `editing` moves the counts under ``Mode`` to the mode-specific fields.
+#: Flags are applied in this order. `editing` moves ``Mode.Replicas`` to the field of the service's mode.
 FLAGS: Final = (
     ServiceFlag("--name", "Name", _TEXT, "service name (default: a random one)", ("create",)),
     ServiceFlag("--image", f"{CONTAINER}.Image", _TEXT, "image to run", ("update",)),
     ServiceFlag("--args", f"{CONTAINER}.Args", _WORDS, "command and arguments", ("update",)),
     ServiceFlag("--entrypoint", f"{CONTAINER}.Command", _WORDS, "replace the image's entrypoint"),
     ServiceFlag("--replicas", "Mode.Replicas", _NUMBER, "number of tasks, or total completions for a job"),
-    ServiceFlag("--max-concurrent", "Mode.MaxConcurrent", _NUMBER, "number of job tasks to run concurrently"),
     ServiceFlag("-l --label", "Labels", _MAP, "a service label"),
     ServiceFlag("--container-label", f"{CONTAINER}.Labels", _MAP, "a container label"),
     ServiceFlag("--env-file", f"{CONTAINER}.Env", _ENV_FILE, "a file of environment variables", ("create",)),

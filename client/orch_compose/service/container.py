@@ -14,7 +14,7 @@ from orch_compose.service.healthcheck import read_healthcheck
 from orch_compose.service.mounts import read_config_references, read_mounts, read_secret_references
 from orch_compose.service.namespaces import read_namespaces
 from orch_compose.service.networks import predefined_network
-from orch_compose.service.security import read_capabilities, read_docker_api, read_privileges, read_sysctls
+from orch_compose.service.security import read_capabilities, read_privileges, read_sysctls
 from orch_compose.syntax.budget import text_size
 from orch_compose.syntax.dotenv import EnvFileError, parse_env_file
 from orch_compose.syntax.encoding import valid_text
@@ -50,7 +50,6 @@ _ENV_NAME = re.compile(r"[^=\0]+")
 def read_container(service: MappingView, image: str, project: Project) -> ContainerSpec:
     """Returns the container spec of a service that runs ``image``. Problems go to the report."""
     stop_grace_ms = service.duration_ms("stop_grace_period")
-    own = service.view("x-orch")
     spec = ContainerSpec(
         image=image,
         labels=project.labels(_container_labels(service, project)),
@@ -84,8 +83,6 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
     )
     if stop_grace_ms is not None:
         spec.stop_grace_ms = stop_grace_ms
-    if (stop_delay_ms := own.duration_ms("stop_delay")) is not None:
-        spec.stop_delay_ms = stop_delay_ms
     if (score := service.integer("oom_score_adj", -1000, 1000)) is not None:
         spec.oom_score_adj = score
     if (shm_bytes := service.size_bytes("shm_size")) is not None:
@@ -95,8 +92,7 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
         spec.healthcheck.CopyFrom(health)
     spec.namespaces.network = predefined_network(service, project)
     read_namespaces(service, spec)
-    read_docker_api(service, spec)
-    _secret_variables(own, spec, project)
+    _secret_variables(service.view("x-orch"), spec, project)
     _commands(service, spec)
     _dns(service, spec)
     _check_placeholders(service, spec)

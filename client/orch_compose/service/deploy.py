@@ -46,9 +46,7 @@ def read_mode(service: MappingView, deploy: MappingView) -> ServiceMode:
     mode = deploy.choice("mode", ("replicated", "global", "replicated-job", "global-job")) or "replicated"
     _check_job_attributes(mode, service, deploy)
     if mode == "replicated-job":
-        limit = service.view("x-orch").integer("max_concurrent", 1) or 0
-        job = ReplicatedJobMode(total_completions=_replicas(service, deploy), max_concurrent=limit)
-        return ServiceMode(replicated_job=job)
+        return ServiceMode(replicated_job=ReplicatedJobMode(total_completions=_replicas(service, deploy)))
     if mode == "replicated":
         return ServiceMode(replicated=ReplicatedMode(replicas=_replicas(service, deploy)))
     for view, key in ((deploy, "replicas"), (service, "scale")):
@@ -155,7 +153,6 @@ def read_placement(service: MappingView, deploy: MappingView) -> Placement | Non
     """Parses constraints, preferences, the per-node limit and the platform."""
     view = deploy.view("placement")
     result = Placement(max_replicas_per_node=view.integer("max_replicas_per_node") or 0)
-    result.ignore_volume_location = service.view("x-orch").choice("volume", ("pinned", "any")) == "any"
     if result.max_replicas_per_node and deploy.text("mode") in ("global", "global-job"):
         view.warn("max_replicas_per_node", "has no effect", "a global service has one task on every node")
         result.max_replicas_per_node = 0

@@ -12,12 +12,12 @@ _PRIVATE: Final = {"pid": (), "ipc": ("private", "shareable"), "uts": (), "cgrou
 _USERNS_MODES: Final = {"host": False, "private": True, "auto": True}
 
 
-def _user_namespace(service: MappingView, spec: ContainerSpec) -> str:
-    """Returns "private", "host", or an empty string for the node's default."""
+def read_user_namespace(service: MappingView, spec: ContainerSpec) -> str:
+    """Returns "private", "host", or an empty string for the node's default. `spec` already has ``x-orch.userns``."""
     mode = service.text("userns_mode") or ""
     if mode and mode not in _USERNS_MODES:
         service.warn("userns_mode", f"{mode!r} is ignored", f"known: {', '.join(_USERNS_MODES)}")
-    choices = {service.boolean("userns"), service.view("x-orch").boolean("userns"), _USERNS_MODES.get(mode)}
+    choices = {service.boolean("userns"), _USERNS_MODES.get(spec.namespaces.user), _USERNS_MODES.get(mode)}
     if True not in choices:
         return "host" if False in choices else ""
     if False in choices:
@@ -31,7 +31,6 @@ def _user_namespace(service: MappingView, spec: ContainerSpec) -> str:
 
 def read_namespaces(service: MappingView, spec: ContainerSpec) -> None:
     """Records in ``spec`` which namespaces the task shares with the host."""
-    spec.namespaces.user = _user_namespace(service, spec)
     for key, private in _PRIVATE.items():
         text = service.text(key)
         if text is None or text in private:

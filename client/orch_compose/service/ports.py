@@ -28,18 +28,13 @@ from orch_proto.types_pb2 import (
 )
 
 _PROTOCOL: Final = {"tcp": PORT_PROTOCOL_TCP, "udp": PORT_PROTOCOL_UDP, "sctp": PORT_PROTOCOL_SCTP}
-_PROXY_VERSION: Final = {"v1": 1, "v2": 2}
 _MODE: Final = {"ingress": PUBLISH_MODE_INGRESS, "host": PUBLISH_MODE_HOST}
 
 
 def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -> EndpointSpec:
     """Returns the service's published ports and endpoint mode."""
     mode = deploy.choice("endpoint_mode", ("vip", "dnsrr", "VIP", "DNSRR"))
-    proxy_protocol = service.view("x-orch").choice("proxy_protocol", tuple(_PROXY_VERSION))
-    spec = EndpointSpec(
-        mode=ENDPOINT_MODE_DNSRR if (mode or "").lower() == "dnsrr" else ENDPOINT_MODE_VIP,
-        proxy_protocol=_PROXY_VERSION.get(proxy_protocol or "", 0),
-    )
+    spec = EndpointSpec(mode=ENDPOINT_MODE_DNSRR if mode in ("dnsrr", "DNSRR") else ENDPOINT_MODE_VIP)
     if predefined_network(service, project) in (HOST, NONE):
         return spec
     seen: dict[tuple[int, int, str], tuple[PortConfig, str]] = {}

@@ -1,4 +1,4 @@
-"""Parses ``x-orch.routes`` and ``x-orch.canary``."""
+"""Parses ``x-orch.routes``."""
 
 from __future__ import annotations
 
@@ -7,14 +7,11 @@ from collections.abc import Sequence
 from orch_compose.project import Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
-from orch_model.ingress.one_line import SETTINGS, ignored_labels, set_from_text, setting_label
 from orch_model.ingress.parsing import parse_address, parse_host, parse_path, tcp_ports, tcp_targets
 from orch_model.ingress.rules import invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
-from orch_proto.specs_pb2 import CanaryConfig, ServiceSpec
 from orch_proto.types_pb2 import PortConfig, Route
 from orch_support.text import did_you_mean
-from orch_support.units import parse_share
 
 
 def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Project) -> list[Route]:
@@ -59,29 +56,11 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
     return route if len(view.report.problems) == errors else None
 
 
-def read_canary(extension: MappingView) -> CanaryConfig | None:
-    """Parses ``canary``. An empty mapping asks for one canary task."""
-    if not extension.has("canary"):
-        return None
-    view = extension.view("canary")
-    return CanaryConfig(
-        replicas=view.integer("replicas", 1) or 1,
-        traffic=view.parsed("traffic", parse_share),
-        promote_after_ms=view.duration_ms("promote_after") or 0,
-    )
-
-
-def read_labels(service: MappingView, spec: ServiceSpec) -> None:
-    """Applies the labels that stand in for missing ``x-orch`` keys, so that one file serves both clients."""
-    for warning in ignored_labels(spec):
-        service.warn("", warning)
-    for setting in SETTINGS:
-        label = setting_label(setting)
-        if label in spec.annotations.labels and not service.view("x-orch").has(setting):
-            try:
-                set_from_text(spec, setting, spec.annotations.labels[label])
-            except ValueError as error:
-                service.view("deploy").error("labels", f"{label} is not valid", str(error))
-    if len(exposed := tcp_ports(service.strings("expose"))) == 1:
-        for route in (route for route in spec.endpoint.routes if not route.redirect):
-            route.port = route.port or min(exposed)
+def use_exposed_port(service: MappingView, routes: Sequence[Route]) -> None:
+    """Gives the routes from a label the only port in ``expose``, which the managers do not see."""
+    exposed = tcp_ports(service.strings("expose"))
+    if len(exposed) != 1:
+        return
+    for route in routes:
+        if not route.redirect and not route.port:
+            route.port = min(exposed)

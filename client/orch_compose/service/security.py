@@ -7,9 +7,7 @@ from typing import Final
 
 from orch_compose.project import Project
 from orch_compose.syntax.view import MappingView
-from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.services.container_settings import CAPABILITIES, NAMESPACED_SYSCTL, capability_name, seccomp_problem
-from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Privileges
 from orch_support.text import did_you_mean
 
@@ -45,17 +43,6 @@ def read_sysctls(service: MappingView) -> dict[str, str]:
             continue
         result[name] = value
     return result
-
-
-def read_docker_api(service: MappingView, container: ContainerSpec) -> None:
-    """Adds ``x-orch.docker_api`` and its team to a container that already has its mounts."""
-    extension = service.view("x-orch")
-    container.docker_api = extension.choice("docker_api", API_ROLES) or ""
-    container.docker_api_prefix = extension.text("docker_api_prefix") or ""
-    for key in filter(extension.has, ("docker_api", "docker_api_prefix")):
-        if socket_access(container) is None:
-            hint = "add /var/run/docker.sock:/var/run/docker.sock to its volumes"
-            extension.warn(key, "has no effect", "the service does not mount the Docker socket", hint)
 
 
 def read_privileges(service: MappingView, project: Project) -> Privileges | None:

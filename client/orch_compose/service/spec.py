@@ -6,17 +6,17 @@ import re
 from typing import Final
 
 from orch_compose.project import Project
-from orch_compose.service.autoscale import read_autoscale
 from orch_compose.service.build import read_build
 from orch_compose.service.container import read_container, read_log_driver
 from orch_compose.service.deploy import read_mode, read_placement, read_restart, read_update
 from orch_compose.service.healthcheck import read_port_check
+from orch_compose.service.namespaces import read_user_namespace
 from orch_compose.service.networks import read_attachments
 from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
 from orch_compose.service.resources import read_resources
-from orch_compose.service.routes import read_canary, read_labels, read_routes
-from orch_compose.service.schedule import read_schedule
+from orch_compose.service.routes import read_routes, use_exposed_port
+from orch_compose.service.settings import read_settings
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
 from orch_model.bounds.check import Violation, violations
@@ -67,7 +67,6 @@ def read_service(
         restart=read_restart(view, deploy) or _default_restart_policy(key, relations),
         placement=read_placement(view, deploy),
         networks=read_attachments(view, key, project, aliases),
-        disconnect_grace_ms=extension.duration_ms("disconnect_grace") or 0,
         log_driver=read_log_driver(view.view("logging")),
     )
     labels = {**deploy.label_pairs("labels"), IMAGE_LABEL: image}
@@ -79,14 +78,12 @@ def read_service(
         rollback=read_update(deploy.view("rollback_config"), rollback=True),
         endpoint=read_endpoint(view, deploy, project),
         depends_on=_dependencies(key, view, root, project, relations),
-        autoscale=read_autoscale(extension),
-        canary=read_canary(extension),
-        idle_after_ms=extension.duration_ms("idle_after") or 0,
     )
     spec.endpoint.routes.extend(read_routes(view, spec.endpoint.ports, project))
-    read_labels(view, spec)
+    read_settings(view, spec)
+    use_exposed_port(view, spec.endpoint.routes)
+    spec.task.container.namespaces.user = read_user_namespace(view, spec.task.container)
     read_port_check(view, spec)
-    read_schedule(view, spec)
     if len(view.report.problems) == earlier_problems:
         for setting, problem in mismatches(spec):
             extension.error(setting, problem)

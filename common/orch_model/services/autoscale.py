@@ -1,49 +1,16 @@
-"""The settings of ``x-orch.autoscale``, and the rules for them that managers and clients share."""
+"""The rules for ``x-orch.autoscale`` that managers and clients share."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping
 from typing import Final
 
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import AutoscaleConfig, ServiceSpec, TaskSpec
-from orch_support.units import MAX_INT64, format_share, parse_duration_ms, parse_share
+from orch_support.units import format_share
 
 #: The kernel's default for ``cpu_period``.
 _CPU_PERIOD_US: Final = 100_000
-
-
-def _count(text: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,9}", text):
-        raise ValueError("expected a number of replicas")
-    return int(text)
-
-
-def _rate(text: str) -> float:
-    if not re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,3})?", text):
-        raise ValueError("expected a number of requests per second, such as 50")
-    return float(text)
-
-
-#: By key: the field of `AutoscaleConfig`, and a parser that raises ValueError.
-KEYS: Final[Mapping[str, tuple[str, Callable[[str], float]]]] = {
-    "min": ("min_replicas", _count),
-    "max": ("max_replicas", _count),
-    "cpu": ("cpu_share", parse_share),
-    "requests": ("requests_per_second", _rate),
-    "tolerance": ("tolerance", parse_share),
-    "calm_period": ("calm_period_ms", lambda text: min(parse_duration_ms(text), MAX_INT64)),
-}
-
-
-def parse_autoscale(texts: Mapping[str, str]) -> AutoscaleConfig:
-    """Returns the settings with these `KEYS`. Raises ValueError if a text is not valid."""
-    config = AutoscaleConfig(min_replicas=1)
-    for key, text in texts.items():
-        setattr(config, KEYS[key][0], KEYS[key][1](text))
-    return config
 
 
 def tolerance(config: AutoscaleConfig) -> float:

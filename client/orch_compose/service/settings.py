@@ -1,0 +1,57 @@
+"""Reads ``x-orch``, and the labels that stand in for it, by the table in `orch_model.services.settings`."""
+
+from __future__ import annotations
+
+from orch_compose.syntax.view import MappingView
+from orch_model.access.task_access import socket_access
+from orch_model.services.cron import schedule_problems
+from orch_model.services.setting_syntax import Syntax
+from orch_model.services.settings import SETTINGS, ignored_labels
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import RESTART_CONDITION_NONE
+
+
+def read_settings(service: MappingView, spec: ServiceSpec) -> None:
+    """Adds the settings to a spec that has Compose's own attributes. Keys with their own parser are read elsewhere.
+
+    A label applies if its key is missing, so that one file means the same to orch and to Docker's client.
+    """
+    extension = service.view("x-orch")
+    labels = spec.annotations.labels
+    for warning in ignored_labels(spec):
+        service.warn("", warning)
+    for name, setting in SETTINGS.items():
+        # `read_mode` has reported a key that belongs to another mode.
+        if isinstance(setting.syntax, Syntax) and not setting.missing_mode(spec):
+            setting.store(spec, setting.syntax.read(extension, name))
+        if setting.label in labels and not extension.has(name):
+            try:
+                setting.set_from_text(spec, labels[setting.label])
+            except ValueError as error:
+                service.view("deploy").error("labels", f"{setting.label} is not valid", str(error))
+    _check_docker_api(extension, spec)
+    if spec.HasField("schedule"):
+        _check_schedule(service, spec)
+
+
+def _check_docker_api(extension: MappingView, spec: ServiceSpec) -> None:
+    for key in ("docker_api", "docker_api_prefix"):
+        if extension.has(key) and socket_access(spec.task.container) is None:
+            hint = "add /var/run/docker.sock:/var/run/docker.sock to its volumes"
+            extension.warn(key, "has no effect", "the service does not mount the Docker socket", hint)
+
+
+def _check_schedule(service: MappingView, spec: ServiceSpec) -> None:
+    extension = service.view("x-orch")
+    deploy = service.view("deploy")
+    for key, problem in schedule_problems(spec):
+        if extension.view("schedule").has(key):
+            extension.view("schedule").error(key, problem)
+        elif extension.has("schedule"):
+            extension.error("schedule", problem)
+        else:
+            deploy.error("labels", f"{SETTINGS['schedule'].label} is not valid", problem)
+    policy = spec.task.restart
+    retries_forever = policy.condition != RESTART_CONDITION_NONE and not policy.max_attempts
+    if deploy.has("restart_policy") and retries_forever:
+        deploy.warn("restart_policy", "it has no effect", "a scheduled job has no endless retries", "add max_attempts")

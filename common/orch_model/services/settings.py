@@ -1,0 +1,305 @@
+"""The settings that orch adds to Docker's services, one row each.
+
+Users give a setting as a key below ``x-orch``, or as a flag of ``orch service create`` and ``update``. Docker's clients
+drop ``x-orch``, so the service label ``orch.KEY`` stands in for the key. All three follow from the row, and so do
+exports, plans and the reference. CONTRIBUTING.md shows how to add one.
+
+Clients and the gateway turn all three into the same field before they send a spec. The managers check only that field,
+so no spelling gets around admission.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from functools import reduce
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import Message
+
+from orch_model.access.task_access import API_ROLES, PREFIX_LABEL, ROLE_LABEL
+from orch_model.ingress.one_line import set_routes
+from orch_model.services.port_checks import set_port_check
+from orch_model.services.setting_syntax import (
+    COUNT,
+    DURATION,
+    SHARE,
+    Choice,
+    Group,
+    Part,
+    Switch,
+    Syntax,
+    Text,
+    split_words,
+)
+from orch_proto.specs_pb2 import AutoscaleConfig, CanaryConfig, ScheduleConfig, ServiceSpec
+from orch_proto.types_pb2 import OVERLAP_QUEUE, OVERLAP_REPLACE, OVERLAP_SKIP, SecretVariable
+from orch_support.text import did_you_mean
+from orch_support.units import format_duration_ms, parse_duration_ms
+
+_LABEL_PREFIX: Final = "orch."
+
+
+class OwnParser(NamedTuple):
+    """Takes the place of a `Syntax` for a setting that refers to other things, such as ports or secrets.
+
+    The Compose loader and the command line have their own code for its key and its flags.
+    """
+
+    metavar: str
+    #: Takes the value of the field and the text of a label, and edits the value. Raises ValueError.
+    replace: Callable[[Any, str], None]
+
+
+class Setting(NamedTuple):
+    """A row of `SETTINGS`."""
+
+    #: The key below ``x-orch``.
+    name: str
+    #: The dotted path of its field in `ServiceSpec`.
+    field: str
+    syntax: Syntax | OwnParser
+    help: str
+    #: Its flags, if they are not named after the key.
+    other_flags: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        """The service label that stands in for the key."""
+        return _LABEL_PREFIX + self.name
+
+    @property
+    def flags(self) -> tuple[str, ...]:
+        """The flags of ``orch service create``."""
+        return self.other_flags or (f"--{self.name.replace('_', '-')}",)
+
+    def locate(self, spec: ServiceSpec) -> tuple[Any, str]:
+        """Returns the message that has the field, and the field's name."""
+        *parents, name = self.field.split(".")
+        return reduce(getattr, parents, spec), name
+
+    def value(self, spec: ServiceSpec) -> Any:
+        """Returns the value of the field."""
+        holder, name = self.locate(spec)
+        return getattr(holder, name)
+
+    def missing_mode(self, spec: ServiceSpec) -> str:
+        """Returns the mode that the field belongs to, if the service has another. Setting it would switch the mode."""
+        path = self.field.split(".")
+        if path[0] == "mode" and path[1] != spec.mode.WhichOneof("mode"):
+            return path[1].replace("_", "-")
+        return ""
+
+    def store(self, spec: ServiceSpec, value: object) -> None:
+        """Sets the field to a value from its `Syntax`. None clears it."""
+        holder, name = self.locate(spec)
+        # Any write creates the enclosing messages, so one that changes nothing would still make the spec differ.
+        if holder.DESCRIPTOR.fields_by_name[name].has_presence:
+            stays_unset = value is None and not holder.HasField(name)
+        else:
+            stays_unset = not value and not getattr(holder, name)
+        if stays_unset:
+            return
+        if value is None:
+            holder.ClearField(name)
+        elif isinstance(value, Message):
+            getattr(holder, name).CopyFrom(value)
+        else:
+            setattr(holder, name, value)
+
+    def set_from_text(self, spec: ServiceSpec, text: str) -> None:
+        """Applies a label or flag. An empty text removes the setting. Raises ValueError if the text is not valid."""
+        if isinstance(self.syntax, OwnParser):
+            self.syntax.replace(self.value(spec), text)
+        elif not text:
+            self.store(spec, None)
+        elif mode := self.missing_mode(spec):
+            raise ValueError(f"it needs the mode {mode}")
+        else:
+            self.store(spec, self.syntax.parse(text))
+
+
+def _parse_replicas(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,9}", text):
+        raise ValueError("expected a number of replicas")
+    return int(text)
+
+
+def _parse_rate(text: str) -> float:
+    if not re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,3})?", text):
+        raise ValueError("expected a number of requests per second, such as 50")
+    return float(text)
+
+
+def _set_secret_variables(variables: Any, text: str) -> None:
+    secrets = {}
+    for word in split_words(text):
+        variable, _, secret = word.partition("=")
+        if not variable or not secret:
+            raise ValueError("expected VARIABLE=SECRET, with the secret's full name")
+        secrets[variable] = secret
+    del variables[:]
+    variables.extend(SecretVariable(variable=name, secret_name=secrets[name]) for name in sorted(secrets))
+
+
+_REPLICAS: Final = Text("NUMBER", _parse_replicas, int)
+_RATE: Final = Text("NUMBER", _parse_rate, lambda rate: int(rate) if rate.is_integer() else rate)
+_AUTOSCALE: Final = Group(
+    "min=1,max=5,cpu=70%",
+    AutoscaleConfig(min_replicas=1),
+    Part("min", "min_replicas", _REPLICAS, "the fewest replicas; default: 1"),
+    Part("max", "max_replicas", _REPLICAS, "the most replicas; quotas count this number"),
+    Part(
+        "cpu",
+        "cpu_share",
+        SHARE,
+        "a target such as 70% of each replica's reservation, or else its limit, or else one core",
+    ),
+    Part(
+        "requests",
+        "requests_per_second",
+        _RATE,
+        "a target in requests per second and replica, over all routes of the service",
+    ),
+    Part("tolerance", "tolerance", SHARE, "how far the usage may be from the target without a change; default: 10%"),
+    Part(
+        "calm_period",
+        "calm_period_ms",
+        Text("DURATION", parse_duration_ms, format_duration_ms),  # unlike DURATION, it may be empty in a file
+        "how long fewer replicas must have been enough before some stop; default: 5m",
+    ),
+    main="max",
+)
+_CANARY: Final = Group(
+    "REPLICAS[,traffic=10%][,promote_after=10m]",
+    CanaryConfig(replicas=1),
+    Part("replicas", "replicas", COUNT, "how many tasks get the new version first; default: 1"),
+    Part(
+        "traffic",
+        "traffic",
+        SHARE,
+        "their share of the requests to routes, such as 10%; default: the same for every task",
+    ),
+    Part(
+        "promote_after",
+        "promote_after_ms",
+        DURATION,
+        "promotes canaries that have done well for this long; default: only by hand",
+    ),
+    main="replicas",
+)
+_SCHEDULE: Final = Group(
+    "CRON[,time_zone=UTC][,overlap=skip][,timeout=1h]",
+    ScheduleConfig(),
+    Part("cron", "cron", Text("CRON"), "minute, hour, day, month and weekday; or a shorthand such as `@daily`"),
+    Part("time_zone", "time_zone", Text("ZONE"), "such as Europe/Berlin; default: UTC"),
+    Part(
+        "overlap",
+        "overlap",
+        Choice(skip=OVERLAP_SKIP, queue=OVERLAP_QUEUE, replace=OVERLAP_REPLACE),
+        "skip (default), queue, replace: for a run that is due before the last has ended",
+    ),
+    Part("timeout", "timeout_ms", DURATION, "a run is stopped after this long; default: no limit"),
+    main="cron",
+    main_is_phrase=True,
+)
+
+_ROWS: Final = (
+    Setting(
+        "routes",
+        "endpoint.routes",
+        OwnParser("HOST[/PATH][,port=PORT,...]", set_routes),
+        "serves `host` or `host/path` over HTTPS",
+        other_flags=("--route",),
+    ),
+    Setting("idle_after", "idle_after_ms", DURATION, "scales to zero after this long without a request to a route"),
+    Setting("autoscale", "autoscale", _AUTOSCALE, "the replica count follows the CPU usage or the requests"),
+    Setting("canary", "canary", _CANARY, "an update stops after its first tasks, until it is promoted"),
+    Setting(
+        "healthcheck",
+        "task.container.healthcheck",
+        OwnParser("http=[PORT]/PATH|tcp=PORT", set_port_check),
+        "a check by the node, which replaces `healthcheck.test`",
+        other_flags=("--health-http", "--health-tcp"),
+    ),
+    Setting(
+        "secret_environment",
+        "task.container.secret_env",
+        OwnParser("VARIABLE=SECRET,...", _set_secret_variables),
+        "`VARIABLE: secret`; the node sets the variable to the secret",
+        other_flags=("--secret",),
+    ),
+    Setting(
+        "volume",
+        "task.placement.ignore_volume_location",
+        Choice(pinned=False, any=True),
+        "pinned (default): tasks stay with their local volumes; any: they move, as in Swarm",
+        other_flags=("--volume-placement",),  # in `orch run`, --volume is a mount
+    ),
+    Setting("schedule", "schedule", _SCHEDULE, "runs a job at the times of a cron expression"),
+    Setting(
+        "max_concurrent",
+        "mode.replicated_job.max_concurrent",
+        COUNT,
+        "how many tasks of a replicated job run at a time; default: all",
+    ),
+    Setting(
+        "userns",
+        "task.container.namespaces.user",
+        Switch(on="private", off="host"),  # an export has these words, under the key userns_mode
+        "true makes the task's root unprivileged on the node, like the service's key `userns`",
+    ),
+    Setting(
+        "docker_api",
+        "task.container.docker_api",
+        Choice(**{role: role for role in API_ROLES}),
+        "read (default), deploy, admin: the role of a mounted `/var/run/docker.sock`",
+    ),
+    Setting(
+        "docker_api_prefix",
+        "task.container.docker_api_prefix",
+        Text("TEAM"),
+        "in an administrator's stack, makes the Docker socket act as the team with this name",
+    ),
+    Setting(
+        "stop_delay",
+        "task.container.stop_delay_ms",
+        DURATION,
+        "time between leaving the load balancer and the stop signal; never cut short",
+    ),
+    Setting(
+        "proxy_protocol",
+        "endpoint.proxy_protocol",
+        Choice(v1=1, v2=2),
+        "v1, v2: passes the client address to tasks behind a published TCP port",
+    ),
+    Setting(
+        "disconnect_grace",
+        "task.disconnect_grace_ms",
+        DURATION,
+        "how long a node may be unreachable before its tasks are replaced",
+    ),
+)
+#: The rows by name.
+SETTINGS: Final = {row.name: row for row in _ROWS}
+
+
+def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
+    """Yields a warning for each label that is meant to stand in for a setting, but is misplaced or misspelt."""
+    on_service = set(spec.annotations.labels)
+    on_container = set(spec.task.container.labels) - {ROLE_LABEL, PREFIX_LABEL}  # these two also work there
+    for label in sorted(on_service | on_container):
+        for meant in _similar_settings(label):
+            if label not in on_service:
+                yield f"{label} has no effect on a container: make {meant.label} a service label (deploy.labels)"
+            elif label != meant.label:
+                yield f"{label} has no effect: write {meant.label}"
+
+
+def _similar_settings(label: str) -> list[Setting]:
+    if not label.startswith(_LABEL_PREFIX):
+        return []
+    name = label.removeprefix(_LABEL_PREFIX).replace("-", "_")
+    if name in SETTINGS:
+        return [SETTINGS[name]]
+    return [row for row in _ROWS if did_you_mean(name, [row.name])]
