@@ -9,13 +9,12 @@ from typing import Any, Final
 import yaml
 
 from orch_compose.service.resources import BY_DEVICE
-from orch_model.enums import enum_word
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
+from orch_model.field_values import spelled
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services.pods import SERVICE_PREFIX, partner_of
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
-from orch_support.units import format_duration_ms, format_share, format_size_bytes
 
 _Table = dict[str, Any]
 #: The fields that `_Writer` handles, and those that a file implies.
@@ -24,21 +23,13 @@ _SKIPPED: Final = INTERNAL_FIELDS | {
     *("secret_env", "Annotations.name", "NetworkAttachmentConfig.target", "Dependency.service", "VolumeOptions.driver"),
 }
 _DEFAULTS: Final = {("mode", "ingress"), ("protocol", "tcp"), ("deploy.endpoint_mode", "vip"), ("driver", "overlay")}
-#: The fields whose values a file spells in its own way.
-_SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
+#: The lists that have another structure in a file.
+_LISTS: Final[Mapping[str, Callable[[Any], object]]] = {
     "env": lambda items: dict(item.partition("=")[::2] for item in items),
     "hosts": lambda items: [f"{item.hostname}={item.address}" for item in items],
     "ulimits": lambda items: {item.name: {"soft": item.soft, "hard": item.hard} for item in items},
     "generic": lambda items: [{"discrete_resource_spec": {"kind": i.kind, "value": i.discrete}} for i in items],
     "device_requests": lambda items: [{**_table(item), "capabilities": ["gpu"]} for item in items],
-    "ignore_volume_location": lambda _: "any",
-    "non_recursive": lambda _: "disabled",
-    "disable_ipv4": lambda _: False,
-    "templated": lambda _: "golang",
-    "nano_cpus": lambda value: f"{value / 1e9:.9f}".rstrip("0").rstrip("."),
-    "proxy_protocol": lambda value: f"v{value}",
-    **dict.fromkeys(("traffic", "cpu_share", "tolerance"), format_share),
-    "requests_per_second": lambda value: int(value) if value.is_integer() else value,
 }
 
 
@@ -169,18 +160,13 @@ def _table(message: Any, path: str = "", table: _Table | None = None) -> _Table:
 
 
 def _plain(field: Any, value: Any) -> object:
-    if field.name in _SPELLINGS:
-        return _SPELLINGS[field.name](value)
+    if field.name in _LISTS:
+        return _LISTS[field.name](value)
     if isinstance(value, Mapping):
         return {name: value[name] for name in sorted(value) if name not in (IMAGE_LABEL, NAMESPACE_LABEL)}
     if field.is_repeated:
         return [_table(item) if field.message_type else item for item in value]
-    if field.enum_type:
-        word = enum_word(getattr(types, field.enum_type.name), value)
-        return f"service_{word}" if field.enum_type.name == "DependencyCondition" else word.replace("_", "-")
-    if field.name.endswith(("_ms", "_bytes")):
-        return format_duration_ms(value) if field.name.endswith("_ms") else format_size_bytes(value)
-    return f"0{value:o}" if field.name == "mode" else value
+    return spelled(field, value)
 
 
 def _put_mode(table: _Table, spec: ServiceSpec) -> None:

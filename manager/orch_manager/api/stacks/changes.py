@@ -12,10 +12,10 @@ from google.protobuf.message import Message
 
 from orch_model.enums import enum_word
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
+from orch_model.field_values import spelled
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services import effects
-from orch_proto import types_pb2
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.options_pb2 import EFFECT_REPLACES
 from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, ServiceSpec, TaskSpec
@@ -29,7 +29,6 @@ from orch_proto.types_pb2 import (
     SecretReference,
     SecretVariable,
 )
-from orch_support.units import format_duration_ms, format_share, format_size_bytes
 
 #: How the entries of a list are told apart: the suffix of the list's key, and the fields that the suffix already shows.
 _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
@@ -48,18 +47,6 @@ _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
     "HostEntry": (lambda item: f".{item.hostname}", ("hostname",)),
     "DeviceRequest": (lambda item: f"[{item.kind or 'gpu'}]", ("kind",)),
     "DeviceMapping": (lambda item: f"[{item.container_path}]", ("container_path",)),
-}
-#: The fields whose values a stack file spells in its own way.
-_SPELLINGS: Final[Mapping[str, Callable[[Any], str]]] = {
-    "ignore_volume_location": lambda value: "any" if value else "pinned",
-    "allow_new_privileges": lambda value: str(not value).lower(),
-    "disable_ipv4": lambda value: str(not value).lower(),
-    "non_recursive": lambda value: "disabled" if value else "enabled",
-    "nano_cpus": lambda value: f"{value / 1e9:g}" if value else "",
-    "proxy_protocol": lambda value: f"v{value}" if value else "",
-    **dict.fromkeys(("traffic", "tolerance"), format_share),
-    "cpu_share": lambda value: format_share(value) if value else "",
-    "requests_per_second": lambda value: f"{value:.12g}" if value else "",
 }
 _HIDDEN: Final = "(hidden)"
 _PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")
@@ -224,25 +211,17 @@ def _value(message: Any, field: Any) -> str:
     if field.is_repeated:
         words = (word if _PLAIN.fullmatch(word) else json.dumps(word, ensure_ascii=False) for word in map(str, value))
         return f"[{', '.join(words)}]" if value or getattr(message, f"{field.name}_set", False) else ""
-    if field.has_presence and not message.HasField(field.name):
+    if not _is_set(message, field):
         return ""
-    if field.name in _SPELLINGS:
-        return _SPELLINGS[field.name](value)
-    if isinstance(value, bool):
-        return str(value).lower()
-    if not value and not field.has_presence and field.name != "replicas":
-        return ""
-    return _scalar(field, value)
-
-
-def _scalar(field: Any, value: Any) -> str:
-    if field.enum_type is not None:
-        word = enum_word(getattr(types_pb2, field.enum_type.name), value)
-        return f"service_{word}" if field.enum_type.name == "DependencyCondition" else word.replace("_", "-")
     if isinstance(value, bytes):
         return _HIDDEN
-    if field.name.endswith("_ms"):
-        return format_duration_ms(value)
-    if field.name.endswith("_bytes"):
-        return format_size_bytes(value)
-    return f"0{value:o}" if field.name == "mode" else str(value).replace("\n", "\\n")
+    shown = spelled(field, value)
+    return str(shown).lower() if isinstance(shown, bool) else str(shown).replace("\n", "\\n")
+
+
+def _is_set(message: Any, field: Any) -> bool:
+    if field.has_presence:
+        return bool(message.HasField(field.name))
+    value = getattr(message, field.name)
+    zero_has_meaning = isinstance(value, bool) or field.name == "replicas"
+    return bool(value) or zero_has_meaning

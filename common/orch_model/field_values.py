@@ -1,0 +1,52 @@
+"""How a stack file spells the values of fields, for exported files and for plans. `field_keys` has their keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from orch_model.enums import enum_word
+from orch_model.services.setting_syntax import Group, Syntax
+from orch_model.services.settings import SETTINGS
+from orch_proto import types_pb2
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_support.units import format_duration_ms, format_size_bytes
+
+#: The fields that Compose spells in its own way, by name.
+_COMPOSE_SPELLINGS: Final[Mapping[str, Callable[[Any], object]]] = {
+    "allow_new_privileges": lambda value: not value,  # no-new-privileges
+    "disable_ipv4": lambda value: not value,  # enable_ipv4
+    "non_recursive": lambda value: "disabled" if value else "enabled",
+    "templated": lambda value: "golang" if value else "",
+    "nano_cpus": lambda value: f"{value / 1e9:.9f}".rstrip("0").rstrip("."),
+}
+
+
+def _setting_syntaxes() -> Iterator[tuple[str, Syntax]]:
+    for setting in SETTINGS.values():
+        if isinstance(setting.syntax, Group):
+            for part in setting.syntax.parts.values():
+                yield f"{setting.syntax.defaults.DESCRIPTOR.full_name}.{part.field}", part.syntax
+        elif isinstance(setting.syntax, Syntax):
+            holder, name = setting.locate(ServiceSpec())
+            yield f"{holder.DESCRIPTOR.full_name}.{name}", setting.syntax
+
+
+#: The syntaxes of orch's own settings, by the full name of their field.
+_SYNTAXES: Final = dict(_setting_syntaxes())
+
+
+def spelled(field: Any, value: Any) -> object:
+    """Returns the string, number or Boolean that a stack file has for the value of a scalar field."""
+    if field.full_name in _SYNTAXES:
+        return _SYNTAXES[field.full_name].spell(value)
+    if field.name in _COMPOSE_SPELLINGS:
+        return _COMPOSE_SPELLINGS[field.name](value)
+    if field.enum_type:
+        word = enum_word(getattr(types_pb2, field.enum_type.name), value)
+        return f"service_{word}" if field.enum_type.name == "DependencyCondition" else word.replace("_", "-")
+    if field.name.endswith("_ms"):
+        return format_duration_ms(value)
+    if field.name.endswith("_bytes"):
+        return format_size_bytes(value)
+    return f"0{value:o}" if field.name == "mode" else value
