@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from orch_model.enums import enum_word
+from orch_model.services.update_verbs import UpdateVerb
 from orch_model.templates.placeholders import slot_name
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
@@ -41,6 +42,15 @@ _AVAILABILITY_VERBS: Final = {
     specs.NODE_AVAILABILITY_ACTIVE: "activate",
     specs.NODE_AVAILABILITY_PAUSE: "pause",
     specs.NODE_AVAILABILITY_DRAIN: "drain",
+}
+_UPDATE_VERBS: Final = {
+    UpdateVerb.RUN: "run",
+    UpdateVerb.PROMOTE: "promote the canary of",
+    UpdateVerb.PAUSE: "pause the update of",
+    UpdateVerb.RESUME: "resume the update of",
+    UpdateVerb.RESTART: "restart",
+    UpdateVerb.ROLLBACK: "roll back",
+    UpdateVerb.UPDATE: "update",
 }
 _ROLE_VERBS: Final = {specs.NODE_ROLE_MANAGER: "promote", specs.NODE_ROLE_WORKER: "demote"}
 _CONTAINER_VERBS: Final = {types.TASK_STATE_RUNNING: "start", types.TASK_STATE_SHUTDOWN: "stop"}
@@ -198,14 +208,12 @@ def apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
 def update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     """Describes an update by what it changes, such as "drain node-2"."""
     item = find(request.kind, request.id)
-    verb = "restart" if request.restart else "roll back" if request.rollback else "update"
-    verb = "pause the update of" if request.pause else "resume the update of" if request.resume else verb
-    verb = "promote the canary of" if request.promote else "run" if request.run else verb
-    plain = _on_object(verb, request.kind, request.id, item)
+    verb = UpdateVerb.of(request)
+    plain = _on_object(_UPDATE_VERBS[verb], request.kind, request.id, item)
     text = ""
     if isinstance(item, Node) and request.spec.HasField("node"):
         text = _node_change(item, request.spec.node)
-    elif isinstance(item, Service) and request.spec.HasField("service") and verb == "update":
+    elif isinstance(item, Service) and request.spec.HasField("service") and verb is UpdateVerb.UPDATE:
         text = _service_change(item.spec, request.spec.service)
     elif isinstance(item, Cluster) and request.spec.HasField("cluster"):
         settings = _setting_names(_changed_fields(item.spec, request.spec.cluster))

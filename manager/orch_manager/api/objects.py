@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -62,6 +63,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.images.image_mounts import all_images
 from orch_model.services.modes import is_standalone
+from orch_model.services.update_verbs import UpdateVerb
 from orch_proto.control_pb2 import (
     CreateRequest,
     PlanStackResponse,
@@ -87,6 +89,24 @@ _KINDS: Final[dict[str, Kind]] = {
     "cluster": Cluster,
 }
 _USER_CREATABLE: Final = frozenset(_KINDS) - {"cluster", "node"}
+_PLANNED_SERVICE_VERBS: Final = (UpdateVerb.RESTART, UpdateVerb.ROLLBACK, UpdateVerb.RESUME, UpdateVerb.PROMOTE)
+
+
+@dataclass(slots=True)
+class _Update:
+    """An `UpdateRequest` on its way to a transaction."""
+
+    request: UpdateRequest
+    verb: UpdateVerb
+    #: The object as it was when the request arrived.
+    current: Any
+    #: The first part of error messages.
+    what: str
+    author: str
+    #: The checked spec of a plain update.
+    spec: Any = None
+    #: What those checks have found.
+    warnings: list[str] = field(default_factory=list)
 
 
 class ObjectApi:
@@ -249,84 +269,56 @@ class ObjectApi:
             OutOfDate: the object has changed since the version in the request.
             OrchError: the new spec is invalid or changes an immutable field.
         """
-        kind = kind_of(request.kind)
-        current = resolve(self._store, kind, request.id)
-        if request.pause or request.resume or request.promote or request.run:
-            return await self._steer_update(request, current), []
-        what = _cannot_update(request, current)
-        _check_logins(request.logins, kind, what)
-        spec: Any = None
-        image_warnings: list[str] = []
-        if request.rollback or request.restart:
-            # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
-            await self._check_restart_or_rollback(request, current, what)
+        update = self._read_update(request)
+        await self._prepare_update(update)
+        current = update.current
+        if update.verb.changes_spec:
+            origin = RequestOrigin(update.author, is_rollback=update.verb is UpdateVerb.ROLLBACK)
+            write = partial(self._write_and_record, update, origin)
+            reason = f"update {label_of(type(current))}"
         else:
-            spec = self._new_spec(request.spec, kind, what)
-            await in_thread(self._store, partial(check_spec, label_of(kind), spec, what, is_update=True))
-            if kind is Service:
-                spec, image_warnings = await self._prepare_service(spec, current, request.logins, what)
-        origin = RequestOrigin(current_author(), is_rollback=request.rollback)
-
-        def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
-            old = transaction.get(kind, current.id)
-            item: Any = transaction.edit(kind, current.id)
-            warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
-            check_version(current if has_same_settings(current, item) else item, request.version_index, what)
-            pod = pod_services(transaction, item) if kind is Service else []
-            new, more = self._write_update(transaction, request, item, spec=spec, what=what)
-            self._membership.record(transaction, old, new, origin)
-            for mate in pod:
-                changed = transaction.edit(Service, mate.id)
-                if mate.id != new.id and declaration(transaction, mate) != declaration(transaction, changed):
-                    self._membership.record(transaction, mate, changed, origin)
-            if isinstance(new, Service):
-                write_logins(transaction, new.stack_id or new.id, request.logins)
-            return new, warnings + more
-
-        with translate_errors(what):
-            written, warnings = await self._store.update(
-                rechecked(request, write), reason=f"update {label_of(kind)}", in_thread=True
-            )
-        self._audit_grants(written, current)
-        _log.info("object.updated", kind=label_of(kind), name=name_of(current), id=current.id)
+            write = partial(self._write_update, update)
+            reason = f"{update.verb} update"
+        with translate_errors(update.what):
+            written, warnings = await self._store.update(rechecked(request, write), reason=reason, in_thread=True)
+        if update.verb.changes_spec:
+            self._audit_grants(written, current)
+            _log.info("object.updated", kind=label_of(type(current)), name=name_of(current), id=current.id)
         updated = self._stored_version(written)
-        if isinstance(current, Node) and isinstance(updated, Node):
-            return updated, warnings + self._nodes.warnings(self._store, current, updated)
-        return updated, image_warnings + warnings
+        if isinstance(updated, Node):
+            warnings += self._nodes.warnings(self._store, current, updated)
+        return updated, update.warnings + warnings
 
-    async def _check_restart_or_rollback(self, request: UpdateRequest, current: Service, what: str) -> None:
-        members = [Member(restart_or_rollback_spec(current, request, what), current)]
-        if not request.restart:
+    def _read_update(self, request: UpdateRequest) -> _Update:
+        verb = UpdateVerb.of(request)
+        current = resolve(self._store, kind_of(request.kind), request.id)
+        return _Update(request, verb, current, _cannot_update(verb, current, request.spec), current_author())
+
+    async def _prepare_update(self, update: _Update) -> None:
+        """Makes the checks that precede the transaction, which cannot wait for nodes. Fills in the spec."""
+        request, current, what = update.request, update.current, update.what
+        kind = type(current)
+        if not update.verb.changes_spec:
+            if kind is not Service:
+                raise InvalidArgument(what, "only services can be paused, resumed, promoted and run")
+            return
+        _check_logins(request.logins, kind, what)
+        if update.verb is not UpdateVerb.UPDATE:
+            await self._check_restart_or_rollback(update)
+            return
+        update.spec = self._new_spec(request.spec, kind, what)
+        await in_thread(self._store, partial(check_spec, label_of(kind), update.spec, what, is_update=True))
+        if kind is Service:
+            update.spec, update.warnings = await self._prepare_service(update.spec, current, request.logins, what)
+
+    async def _check_restart_or_rollback(self, update: _Update) -> None:
+        current, what = update.current, update.what
+        members = [Member(restart_or_rollback_spec(current, update.verb, what, force=update.request.force), current)]
+        if update.verb is UpdateVerb.ROLLBACK:
             members += rollbacks_of_mates(self._store, current, what)
         present = [stored.spec.task for _, stored in members if stored]
         await check_restorable(self._calls, [spec.task for spec, _ in members], present, what)
         await check_proxy_ports(self._store, self._calls, [spec for spec, _ in members], what)
-
-    async def _steer_update(self, request: UpdateRequest, current: StoreObject) -> StoreObject:
-        verb = "run" if request.run else "promote" if request.promote else "pause" if request.pause else "resume"
-        what, author = f"cannot {verb} {label_of(type(current))} {name_of(current)}", current_author()
-        if not isinstance(current, Service):
-            raise InvalidArgument(what, "only services can be paused, resumed, promoted and run")
-
-        def write(transaction: Transaction) -> Service:
-            service = transaction.edit(Service, current.id)
-            check_version(service, request.version_index, what)
-            service = steered_service(transaction, service)
-            if request.run:
-                edited = with_requested_run(transaction, service, author, self._clock.unix_ms(), what)
-            elif request.promote:
-                edited = with_requested_promotion(service, self._clock.unix_ms(), what, force=request.force)
-            elif request.pause:
-                edited = with_update_paused(service, author, what)
-            else:
-                edited = with_update_running(service, self._clock.unix_ms(), what)
-            if edited != service:
-                transaction.update(edited)
-            return edited
-
-        with translate_errors(what):
-            written = await self._store.update(rechecked(request, write), reason=f"{verb} update", in_thread=True)
-        return self._stored_version(written)
 
     @staticmethod
     def _new_spec(spec: Spec, kind: Kind, what: str) -> Any:
@@ -335,23 +327,67 @@ class ObjectApi:
             raise InvalidArgument(what, f"the spec describes a {label}" if label else "the spec is empty")
         return getattr(spec, label)
 
-    def _write_update(
-        self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
+    def _write_and_record(
+        self, update: _Update, origin: RequestOrigin, transaction: Transaction
     ) -> tuple[StoreObject, list[str]]:
-        if isinstance(item, Service):
-            if request.rollback or request.restart:
-                spec = restart_or_rollback_spec(item, request, what)
-            now_ms, rollback = self._clock.unix_ms(), request.rollback
-            return write_spec(
-                transaction,
-                item,
-                spec,
-                what,
-                membership=self._membership,
-                now_ms=now_ms,
-                rollback=rollback,
-                run_jobs=request.run_jobs,
-            )
+        """Also writes the stack's history and the logins. A plan must not: the history has state in memory."""
+        old = transaction.get(type(update.current), update.current.id)
+        pod = pod_services(transaction, old) if isinstance(old, Service) else []
+        new, warnings = self._write_update(update, transaction)
+        self._membership.record(transaction, old, new, origin)
+        for mate in pod:
+            changed = transaction.edit(Service, mate.id)
+            if mate.id != new.id and declaration(transaction, mate) != declaration(transaction, changed):
+                self._membership.record(transaction, mate, changed, origin)
+        if isinstance(new, Service):
+            write_logins(transaction, new.stack_id or new.id, update.request.logins)
+        return new, warnings
+
+    def _write_update(self, update: _Update, transaction: Transaction) -> tuple[StoreObject, list[str]]:
+        """Makes the change, for both `update` and `plan_update`. Returns the object and any warnings."""
+        request, current, what = update.request, update.current, update.what
+        item = transaction.edit(type(current), current.id)
+        if not update.verb.changes_spec:
+            check_version(item, request.version_index, what)
+            return self._steer(transaction, update, steered_service(transaction, item)), []
+        warnings = []
+        if isinstance(item, Node):
+            warnings = apply_availability(transaction, item, update.spec, force=request.force)
+        check_version(current if has_same_settings(current, item) else item, request.version_index, what)
+        if not isinstance(item, Service):
+            self._replace_spec(transaction, item, update.spec, what)
+            return item, warnings
+        spec = update.spec
+        if update.verb is not UpdateVerb.UPDATE:
+            # The service may have been scaled since the request was checked.
+            spec = restart_or_rollback_spec(item, update.verb, what, force=request.force)
+        return write_spec(
+            transaction,
+            item,
+            spec,
+            what,
+            membership=self._membership,
+            now_ms=self._clock.unix_ms(),
+            rollback=update.verb is UpdateVerb.ROLLBACK,
+            run_jobs=request.run_jobs,
+        )
+
+    def _steer(self, transaction: Transaction, update: _Update, service: Service) -> Service:
+        now_ms = self._clock.unix_ms()
+        if update.verb is UpdateVerb.RUN:
+            edited = with_requested_run(transaction, service, update.author, now_ms, update.what)
+        elif update.verb is UpdateVerb.PROMOTE:
+            edited = with_requested_promotion(service, now_ms, update.what, force=update.request.force)
+        elif update.verb is UpdateVerb.PAUSE:
+            edited = with_update_paused(service, update.author, update.what)
+        else:
+            edited = with_update_running(service, now_ms, update.what)
+        if edited != service:
+            transaction.update(edited)
+        return edited
+
+    def _replace_spec(self, transaction: Transaction, item: Any, spec: Any, what: str) -> None:
+        """Writes the new spec of anything but a service."""
         if isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
             raise InvalidArgument(
                 what, "its content cannot change, only its labels", "create a new one with another name"
@@ -381,7 +417,6 @@ class ObjectApi:
             item.spec.CopyFrom(spec)
         self._membership.assign(transaction, item, what)
         transaction.update(item)
-        return item, []
 
     # ---- scale ---------------------------------------------------------------------------------------
 
@@ -418,36 +453,18 @@ class ObjectApi:
 
     async def plan_update(self, request: UpdateRequest) -> PlanStackResponse:
         """Returns what `update` would change and where the new tasks would run. It raises the same errors."""
-        kind = kind_of(request.kind)
-        current = resolve(self._store, kind, request.id)
-        what = _cannot_update(request, current)
-        spec: Any = None
-        if request.rollback or request.restart:
-            await self._check_restart_or_rollback(request, current, what)
-        elif kind is Node:
-            spec = self._new_spec(request.spec, kind, what)
-            await in_thread(self._store, partial(check_spec, "node", spec, what))
-        elif kind is not Service or not (request.resume or request.promote):
-            raise InvalidArgument(what, "only a restart, rollback, resume, promotion or node change has a plan")
+        update = self._read_update(request)
+        if not isinstance(update.current, Node) and update.verb not in _PLANNED_SERVICE_VERBS:
+            raise InvalidArgument(update.what, "only a restart, rollback, resume, promotion or node change has a plan")
+        await self._prepare_update(update)
 
         def write(transaction: Transaction) -> list[str]:
-            item: Any = transaction.edit(kind, current.id)
-            check_version(item, request.version_index, what)
-            if kind is Node:
-                warnings = apply_availability(transaction, item, spec, force=request.force)
-                self._write_update(transaction, request, item, spec=spec, what=what)
-                return warnings + self._nodes.warnings(transaction, current, item)
-            if request.promote or request.resume:
-                item = steered_service(transaction, item)
-            if request.promote:
-                transaction.update(with_requested_promotion(item, self._clock.unix_ms(), what, force=request.force))
-                return []
-            if request.resume:
-                transaction.update(with_update_running(item, self._clock.unix_ms(), what))
-                return []
-            return self._write_update(transaction, request, item, spec=None, what=what)[1]
+            written, warnings = self._write_update(update, transaction)
+            if isinstance(written, Node):
+                warnings += self._nodes.warnings(transaction, update.current, written)
+            return warnings
 
-        with translate_errors(what):
+        with translate_errors(update.what):
             return await plan_write(self._store, rechecked(request, write), self._clock.unix_ms())
 
     # ---- remove --------------------------------------------------------------------------------------
@@ -508,11 +525,12 @@ def _check_logins(logins: Sequence[RegistryLogin], kind: Kind, what: str) -> Non
     check_logins(logins, what)
 
 
-def _cannot_update(request: UpdateRequest, current: StoreObject) -> str:
-    if isinstance(current, Service) and is_standalone(current):
-        verb = "start" if is_starting(request.spec.service, current) else "update"
-        return f"cannot {verb} container {name_of(current)}"
-    return f"cannot {'roll back' if request.rollback else 'update'} {label_of(type(current))} {name_of(current)}"
+def _cannot_update(verb: UpdateVerb, current: StoreObject, spec: Spec) -> str:
+    if verb.changes_spec and isinstance(current, Service) and is_standalone(current):
+        action = "start" if is_starting(spec.service, current) else "update"
+        return f"cannot {action} container {name_of(current)}"
+    action = {UpdateVerb.RESTART: "update", UpdateVerb.ROLLBACK: "roll back"}.get(verb, verb.value)
+    return f"cannot {action} {label_of(type(current))} {name_of(current)}"
 
 
 def _cannot_scale(request: ScaleServicesRequest) -> str:

@@ -25,21 +25,22 @@ from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_suspended
 from orch_model.services.pods import is_pod_release
-from orch_proto.control_pb2 import ScaleServicesRequest, UpdateRequest
+from orch_model.services.update_verbs import UpdateVerb
+from orch_proto.control_pb2 import ScaleServicesRequest
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
-def restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
+def restart_or_rollback_spec(current: StoreObject, verb: UpdateVerb, what: str, *, force: bool) -> ServiceSpec:
     """Returns the spec for a restart or rollback, which keeps the current replica count."""
     if not isinstance(current, Service):
         raise InvalidArgument(what, "only services can be restarted or rolled back")
-    if request.restart:
+    if verb is UpdateVerb.RESTART:
         spec = copy_spec(current.spec)
         spec.task.force_update += 1
         return spec
-    return rollback_spec(current, what, force=request.force)
+    return rollback_spec(current, what, force=force)
 
 
 def write_spec(
