@@ -1,10 +1,4 @@
-"""The agent's client for the runtime supervisor and the network process.
-
-Both listen on a Unix ``SOCK_SEQPACKET`` socket and exchange one JSON message per packet:
-
-- request: ``{"seq": n, "op": ...}``
-- response: ``{"seq": n, "ok": {...}}`` or ``{"seq": n, "error": {"kind", "message"}}``
-- unsolicited event: ``{"event": ...}``
+"""The agent's client for the supervisor and the network process. `orch_kernel.packets.wire` describes the packets.
 
 Either process may be restarted at any time. The client then fails the requests in flight with :class:`LinkLost` and
 reconnects. Use ``on_connected`` to resynchronise state.
@@ -13,7 +7,6 @@ reconnects. Use ``on_connected`` to resynchronise state.
 from __future__ import annotations
 
 import asyncio
-import json
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
@@ -22,6 +15,7 @@ from typing import Any
 
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_kernel.buffers import enlarge_buffers
+from orch_kernel.packets import wire
 from orch_support import loggers
 
 MAX_PACKET_BYTES = 8 * 1024 * 1024
@@ -35,7 +29,96 @@ JsonObject = dict[str, Any]
 log = loggers.get("packets")
 
 
-class PacketLink:
+class PacketConnection:
+    """Passes the packets of a connection to the requests that wait for them. Subclasses decide when and how to send.
+
+    Args:
+        path: the process's socket.
+        on_event: called on the event loop for each event. It must not block.
+        closed_message: the error of the requests in flight when the process closes the connection.
+    """
+
+    def __init__(self, path: Path, on_event: Callable[[JsonObject], None] | None, closed_message: str) -> None:
+        self.path = path
+        self.on_event = on_event
+        #: The number of responses received.
+        self.responses = 0
+        self._closed_message = closed_message
+        self._socket: socket.socket | None = None
+        self._sequence = 0
+        self._in_flight: dict[int, asyncio.Future[JsonObject]] = {}
+        self._lost = asyncio.Event()
+
+    def _connect(self, buffer_bytes: int | None = None) -> None:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        try:
+            if buffer_bytes is not None:
+                enlarge_buffers(connection, buffer_bytes)
+            connection.connect(str(self.path))
+        except OSError:
+            connection.close()
+            raise
+        self._socket = connection
+        self._lost.clear()
+        asyncio.get_running_loop().add_reader(connection.fileno(), self._readable)
+
+    def _close_socket(self) -> None:
+        assert self._socket is not None
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(self._socket.fileno())
+        loop.remove_writer(self._socket.fileno())
+        self._socket.close()
+        self._socket = None
+
+    def _request(
+        self, operation: str, fields: Mapping[str, object], send: Callable[[bytes], None]
+    ) -> tuple[int, asyncio.Future[JsonObject]]:
+        """Passes a request to `send`, and returns its sequence number and a future for its result."""
+        self._sequence += 1
+        send(wire.encode_request(self._sequence, operation, fields))
+        future: asyncio.Future[JsonObject] = asyncio.get_running_loop().create_future()
+        self._in_flight[self._sequence] = future
+        return self._sequence, future
+
+    def _fail_requests(self, message: str) -> None:
+        for future in self._in_flight.values():
+            if not future.done():
+                future.set_exception(LinkLost(message))
+
+    def _readable(self) -> None:
+        while self._socket is not None:
+            try:
+                packet = self._socket.recv(MAX_PACKET_BYTES)
+            except BlockingIOError:
+                return
+            except OSError:
+                packet = b""
+            if not packet:
+                self._lost.set()
+                asyncio.get_running_loop().remove_reader(self._socket.fileno())
+                self._fail_requests(self._closed_message)
+                return
+            self._dispatch(wire.decode(packet))
+
+    def _dispatch(self, message: JsonObject) -> None:
+        if "event" in message:
+            if self.on_event is not None:
+                self.on_event(message)
+            return
+        self.responses += 1
+        future = self._in_flight.pop(message.get("seq", 0), None)
+        if future is None or future.done():
+            return  # The caller has stopped waiting.
+        if "error" in message:
+            error = message["error"]
+            kind = str(error.get("kind", "error"))
+            text = str(error.get("message", "no message"))
+            future.set_exception(LinkRefused(kind, text, error.get("exit_code")))
+        else:
+            future.set_result(message.get("ok") or {})
+
+
+class PacketLink(PacketConnection):
     """A connection to a local process that reconnects automatically.
 
     Args:
@@ -55,20 +138,13 @@ class PacketLink:
         on_connected: Callable[[], Awaitable[None]] | None = None,
         max_request_bytes: int = MAX_PACKET_BYTES,
     ) -> None:
-        self._max_request_bytes = max_request_bytes
+        super().__init__(path, on_event, f"the {name} process closed the connection")
         self.name = name
-        self.path = path
-        #: The number of responses received.
-        self.responses = 0
         #: The number of connections lost.
         self.disconnects = 0
-        self.on_event = on_event
         self.on_connected = on_connected
-        self._socket: socket.socket | None = None
-        self._sequence = 0
-        self._in_flight: dict[int, asyncio.Future[JsonObject]] = {}
+        self._max_request_bytes = max_request_bytes
         self._unsent: deque[bytes] = deque()
-        self._lost = asyncio.Event()
         self._ready = asyncio.Event()
 
     @property
@@ -82,7 +158,7 @@ class PacketLink:
         try:
             while True:
                 try:
-                    self._connect()
+                    self._connect(MAX_PACKET_BYTES)
                 except OSError:
                     await asyncio.sleep(delay_s)
                     delay_s = min(delay_s * 2, RECONNECT_LAST_S)
@@ -153,56 +229,31 @@ class PacketLink:
             raise LinkLost(f"the {self.name} process is not connected")
         if len(self._in_flight) >= MAX_IN_FLIGHT:
             raise LinkLost(f"{MAX_IN_FLIGHT} requests to the {self.name} process are already pending")
-        self._sequence += 1
-        sequence = self._sequence
-        future: asyncio.Future[JsonObject] = asyncio.get_running_loop().create_future()
-        self._in_flight[sequence] = future
+        sequence, future = self._request(operation, fields or {}, self._send)
         try:
-            request = {"seq": sequence, "op": operation, **(fields or {})}
-            self._send(json.dumps(request, separators=(",", ":")).encode())
             return await future
         finally:
             self._in_flight.pop(sequence, None)
 
-    # ---- connection --------------------------------------------------------------------------------
-
-    def _connect(self) -> None:
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        try:
-            enlarge_buffers(connection, MAX_PACKET_BYTES)
-            connection.connect(str(self.path))
-        except OSError:
-            connection.close()
-            raise
-        self._socket = connection
-        self._lost.clear()
-        asyncio.get_running_loop().add_reader(connection.fileno(), self._readable)
-
     def _disconnect(self, reason: str) -> None:
         self._ready.clear()
         if self._socket is not None:
-            loop = asyncio.get_running_loop()
-            loop.remove_reader(self._socket.fileno())
-            loop.remove_writer(self._socket.fileno())
-            self._socket.close()
-            self._socket = None
+            self._close_socket()
             self.disconnects += 1
         self._unsent.clear()
-        for future in self._in_flight.values():
-            if not future.done():
-                future.set_exception(LinkLost(f"{reason} during a request to the {self.name} process"))
+        self._fail_requests(f"{reason} during a request to the {self.name} process")
 
     def _send(self, packet: bytes) -> None:
         assert self._socket is not None
         buffer_bytes = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) - _SEND_RESERVE_BYTES
         limit_bytes = min(self._max_request_bytes, buffer_bytes)
-        if len(packet) > limit_bytes:
-            reason = (
-                f"the request to the {self.name} process has {len(packet)} bytes and the limit is {limit_bytes} bytes"
-            )
+        try:
+            wire.check_size(packet, limit_bytes, f"the request to the {self.name} process")
+        except wire.PacketError as error:
             advice = "raise the sysctl net.core.wmem_max" if limit_bytes == buffer_bytes else "make the service smaller"
-            raise LinkRefused("too_large", f"{reason}; {advice}")
+            raise LinkRefused("too_large", f"{error}; {advice}") from error
         self._unsent.append(packet)
+        # With earlier packets in the queue, the socket is already being watched.
         if len(self._unsent) == 1 and not self._write():
             asyncio.get_running_loop().add_writer(self._socket.fileno(), self._writable)
 
@@ -229,36 +280,3 @@ class PacketLink:
             done = True  # `_disconnect` fails the pending requests.
         if done:
             asyncio.get_running_loop().remove_writer(self._socket.fileno())
-
-    def _readable(self) -> None:
-        while self._socket is not None:
-            try:
-                packet = self._socket.recv(MAX_PACKET_BYTES)
-            except BlockingIOError:
-                return
-            except OSError:
-                packet = b""
-            if not packet:
-                self._lost.set()
-                asyncio.get_running_loop().remove_reader(self._socket.fileno())
-                for future in self._in_flight.values():
-                    if not future.done():
-                        future.set_exception(LinkLost(f"the {self.name} process closed the connection"))
-                return
-            self._dispatch(json.loads(packet))
-
-    def _dispatch(self, message: JsonObject) -> None:
-        if "event" in message:
-            if self.on_event is not None:
-                self.on_event(message)
-            return
-        self.responses += 1
-        future = self._in_flight.get(message.get("seq", 0))
-        if future is None or future.done():
-            return  # The caller has stopped waiting.
-        if "error" in message:
-            error = message["error"]
-            kind, text = str(error.get("kind", "error")), str(error.get("message", "no message"))
-            future.set_exception(LinkRefused(kind, text, error.get("exit_code")))
-        else:
-            future.set_result(message.get("ok") or {})

@@ -1,4 +1,4 @@
-"""Linux primitives that the runtime and the network share: system calls, an epoll loop and the descriptor store."""
+"""What the runtime and the network share: system calls, an epoll loop, the descriptor store and packet sockets."""
 
 import os
 

@@ -2,59 +2,32 @@
 
 from __future__ import annotations
 
-import socket
-from types import TracebackType
-from typing import Any, Self
+from collections.abc import Mapping
+from typing import Any
 
-from orch_kernel.buffers import enlarge_buffers
+from orch_kernel.packets.client import PacketClient
 from orch_network import limits, protocol
-from orch_network.errors import ConnectionLost, NetworkError
+from orch_network.errors import BY_KIND, ConnectionLost, InvalidRequest, NetworkError
 from orch_network.protocol import Network, Task, to_json
 
 
-class NetworkClient:
+class NetworkClient(PacketClient):
     """A connection to the control socket. Methods raise the error that the process reports, or ConnectionLost."""
 
+    process = "the network process"
+    connect_advice = "is it running?"
+    max_message_bytes = limits.MAX_MESSAGE_BYTES
+    connection_error = ConnectionLost
+    packet_error = InvalidRequest
+
     def __init__(self, path: str, timeout_s: float = 10.0) -> None:
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(timeout_s)
-        self._seq = 0
-        try:
-            enlarge_buffers(self._socket, 2 * limits.MAX_MESSAGE_BYTES)
-            self._socket.connect(path)
-        except OSError as failure:
-            self._socket.close()
-            raise ConnectionLost(f"cannot reach the network process at {path}: {failure}; is it running?") from failure
+        super().__init__(path, connect_timeout_s=timeout_s, timeout_s=timeout_s)
 
-    def close(self) -> None:
-        """Closes the connection."""
-        self._socket.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-
-    def call(self, op: str, **arguments: object) -> Any:
-        """Calls an operation and returns the ``ok`` field of the response."""
-        self._seq += 1
-        packet = protocol.request(self._seq, op, **arguments)
-        try:
-            self._socket.send(packet)
-            data = self._socket.recv(limits.MAX_MESSAGE_BYTES)
-        except OSError as failure:
-            raise ConnectionLost(
-                f"{op}: the network process did not respond ({failure}); reconnect and retry"
-            ) from failure
-        if not data:
-            raise ConnectionLost(f"{op}: the network process closed the connection; reconnect and retry")
-        response = protocol.decode(data)
-        if response.get("seq") != self._seq:
-            raise NetworkError(f"{op}: the response has sequence number {response.get('seq')}, expected {self._seq}")
-        return protocol.read_response(response)
+    @staticmethod
+    def rebuild_error(error: Mapping[str, Any]) -> NetworkError:
+        """Returns the exception that the network process raised."""
+        error_type = BY_KIND.get(error.get("kind", ""), NetworkError)
+        return error_type(error.get("message", "unknown failure"))
 
     def network_set(self, network: Network) -> None:
         """Creates or updates a network."""

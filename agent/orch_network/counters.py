@@ -41,6 +41,10 @@ class Counters:
         """Counts a DNS query by outcome."""
         self.dns_queries[outcome] = self.dns_queries.get(outcome, 0) + 1
 
+    def requested(self, op: str) -> None:
+        """Counts a request by operation."""
+        self.requests[op] = self.requests.get(op, 0) + 1
+
     def failed(self, kind: str) -> None:
         """Counts a failure by kind."""
         self.failures[kind] = self.failures.get(kind, 0) + 1

@@ -23,14 +23,15 @@ from dataclasses import dataclass
 from orch_kernel import KernelError
 from orch_kernel.fdstore import FdStore
 from orch_kernel.loop import Loop
+from orch_kernel.packets.server import listen_at
 from orch_network.counters import Counters
 from orch_network.dns.server import DnsServer
 from orch_network.dns.upstream import Upstream
 from orch_network.errors import Conflict, InvalidRequest, NetworkError
 from orch_network.host.firewall_watch import FirewallWatch
-from orch_network.limits import NETWORK_PROCESS
+from orch_network.limits import MAX_CLIENTS, NETWORK_PROCESS
 from orch_network.log import ERROR, INFO, WARNING, write_event
-from orch_network.server.control import ControlServer, bind_control_socket
+from orch_network.server.control import ControlServer
 from orch_network.server.controller import NetworkController, NetworkPaths
 from orch_network.server.reconcile import (
     PeriodicReconciler,
@@ -117,7 +118,7 @@ class Netd:
             if os.path.exists(path):
                 return socket.socket(fileno=fd)
             os.close(fd)
-        listener = bind_control_socket(path)
+        listener = listen_at(path, MAX_CLIENTS)
         self._keeper.put(_LISTENER, [listener.fileno()])
         return listener
 

@@ -1,10 +1,4 @@
-"""The control socket protocol: operations, values and encoding.
-
-Each SOCK_SEQPACKET packet holds one JSON object of at most `limits.MAX_MESSAGE_BYTES`::
-
-    -> {"seq": 7, "op": "attach", "task": {…}}
-    <- {"seq": 7, "ok": {…}}                                  or
-    <- {"seq": 7, "error": {"kind": "conflict", "message": "…"}}
+"""The operations and values of the control socket. `orch_kernel.packets.wire` describes its packets.
 
 Responses arrive in request order. Every operation is idempotent, so a client can retry after a lost connection. Field
 names that end in 6 hold IPv6 addresses, and an empty string means no address.
@@ -12,7 +6,6 @@ names that end in 6 hold IPv6 addresses, and an empty string means no address.
 
 from __future__ import annotations
 
-import json
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
@@ -24,7 +17,6 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from orch_network import limits
-from orch_network.errors import BY_KIND, InvalidRequest, NetworkError
 from orch_network.fields import Id, IdOrEmpty, PortNumber, ProxyVersion, Text, Value, Version, read
 
 OP_NETWORK_SET = "network_set"
@@ -297,38 +289,6 @@ class RouteTarget(Value, frozen=True):
 def to_json(value: object) -> Any:
     """Converts protocol values to the dictionaries and tuples that a request holds."""
     return msgspec.to_builtins(value)
-
-
-def encode(message: Mapping[str, object]) -> bytes:
-    """Encodes a packet. Raises InvalidRequest if it exceeds the size limit."""
-    data = json.dumps(message, separators=(",", ":"), ensure_ascii=False).encode()
-    if len(data) > limits.MAX_MESSAGE_BYTES:
-        raise InvalidRequest(f"a message of {len(data)} bytes exceeds {limits.MAX_MESSAGE_BYTES}; send it in parts")
-    return data
-
-
-def decode(data: bytes) -> dict[str, Any]:
-    """Decodes a packet. Raises InvalidRequest unless it is a JSON object."""
-    try:
-        message = json.loads(data)
-    except (ValueError, RecursionError) as failure:
-        raise InvalidRequest(f"a packet is not JSON: {failure}") from failure
-    if not isinstance(message, dict):
-        raise InvalidRequest("a packet must contain one JSON object")
-    return message
-
-
-def request(seq: int, op: str, **arguments: object) -> bytes:
-    """Encodes a request."""
-    return encode({"seq": seq, "op": op, **arguments})
-
-
-def read_response(message: Mapping[str, Any]) -> Any:
-    """Returns the ``ok`` field of a response, or raises the error that it reports."""
-    if "error" in message:
-        error = message["error"]
-        raise BY_KIND.get(error.get("kind", ""), NetworkError)(error.get("message", "unknown failure"))
-    return message.get("ok")
 
 
 def read_attached(response: Mapping[str, object]) -> str:

@@ -2,102 +2,35 @@
 
 from __future__ import annotations
 
-import array
-import socket
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Self
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from orch_kernel.buffers import enlarge_buffers
+from orch_kernel.packets.client import PacketClient
 from orch_runtime import names, protocol
-from orch_runtime.errors import RuntimeUnavailable
-from orch_runtime.plan import LimitsPlan, Plan
-from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult, ExitEvent, OomEvent
+from orch_runtime.errors import ProtocolFailure, RuntimeUnavailable, from_wire
+from orch_runtime.plan import Plan
+from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult
 
 
-class RuntimeClient:
+class RuntimeClient(PacketClient):
     """A connection to the supervisor. It is not thread-safe.
 
     Methods raise RuntimeFailure or KernelError. A lost connection is reported as RuntimeUnavailable.
     """
 
+    process = "the runtime"
+    connect_advice = "start it with `orch-runtime keeper`"
+    max_message_bytes = names.MAX_MESSAGE_BYTES
+    connection_error = RuntimeUnavailable
+    packet_error = ProtocolFailure
+
     def __init__(self, path: str, *, connect_timeout_s: float = 5.0, timeout_s: float = 60.0) -> None:
-        self._path = path
-        self._timeout_s = timeout_s
-        self._seq = 0
-        self._events: list[ExitEvent | OomEvent] = []
-        self._responses: dict[int, dict[str, Any]] = {}
-        self._buffer = bytearray(names.MAX_MESSAGE_BYTES)
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(connect_timeout_s)
-        try:
-            self._socket.connect(path)
-        except OSError as error:
-            self._socket.close()
-            raise RuntimeUnavailable(
-                f"cannot connect to the runtime at {path}: {error.strerror or error}; start it with "
-                "`orch-runtime keeper`"
-            ) from error
-        enlarge_buffers(self._socket, names.MAX_MESSAGE_BYTES * 2)
+        super().__init__(path, connect_timeout_s=connect_timeout_s, timeout_s=timeout_s)
 
-    def close(self) -> None:
-        """Closes the connection."""
-        self._socket.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def send(self, op: str, *, descriptors: Sequence[int] = (), **arguments: object) -> int:
-        """Sends a request without waiting and returns its sequence number for `wait`."""
-        self._seq += 1
-        data = protocol.encode({"seq": self._seq, "op": op, **arguments})
-        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
-        self._socket.settimeout(self._timeout_s)
-        try:
-            self._socket.sendmsg([data], ancillary)
-        except OSError as error:
-            raise RuntimeUnavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
-        return self._seq
-
-    def _receive(self, deadline: float) -> dict[str, Any]:
-        self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
-        try:
-            size = self._socket.recv_into(self._buffer)
-        except TimeoutError as error:
-            raise RuntimeUnavailable(f"timed out waiting for the runtime at {self._path}") from error
-        except OSError as error:
-            raise RuntimeUnavailable(f"lost the connection to the runtime at {self._path}: {error}") from error
-        if size == 0:
-            raise RuntimeUnavailable(f"the runtime at {self._path} closed the connection")
-        return protocol.decode(bytes(memoryview(self._buffer)[:size]))
-
-    def wait(self, seq: int, timeout_s: float | None = None) -> dict[str, Any]:
-        """Returns the response to request `seq`, buffering other responses and events."""
-        deadline = time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
-        while seq not in self._responses:
-            message = self._receive(deadline)
-            if "event" in message:
-                event = protocol.parse_event(message)
-                if event is not None:
-                    self._events.append(event)
-            elif isinstance(message.get("seq"), int):
-                self._responses[message["seq"]] = message
-        return protocol.parse_response(self._responses.pop(seq))
-
-    def call(self, op: str, *, timeout_s: float | None = None, **arguments: object) -> dict[str, Any]:
-        """Sends a request and waits for the response."""
-        return self.wait(self.send(op, descriptors=(), **arguments), timeout_s)
-
-    def create(self, plan: Plan, descriptors: Sequence[int] = ()) -> ContainerState:
-        """Creates a container without starting its program."""
-        return protocol.parse_state(self.wait(self.send(names.OP_CREATE, plan=plan, descriptors=descriptors)))
-
-    def start(self, container_id: str) -> ContainerState:
-        """Starts a created container."""
-        return protocol.parse_state(self.call(names.OP_START, id=container_id))
+    @staticmethod
+    def rebuild_error(error: Mapping[str, Any]) -> Exception:
+        """Returns the exception that the supervisor raised."""
+        return from_wire(str(error.get("kind", "")), str(error.get("message", "")), dict(error))
 
     def run(self, plan: Plan, descriptors: Sequence[int] = ()) -> ContainerState:
         """Creates and starts a container. `descriptors` (stdin, stdout, stderr) replace the plan's log."""
@@ -152,11 +85,6 @@ class RuntimeClient:
         response = self.call(names.OP_STATS, ids=None if ids is None else [*ids])
         return [protocol.parse_stats(entry) for entry in response["stats"]]
 
-    def update(self, container_id: str, limits: LimitsPlan) -> Sequence[str]:
-        """Changes the limits of a running container and returns any warnings."""
-        response = self.call(names.OP_UPDATE, id=container_id, limits=limits)
-        return [str(entry) for entry in response.get("warnings", ())]
-
     def pause(self, container_id: str) -> None:
         """Freezes all processes of a container."""
         self.call(names.OP_PAUSE, id=container_id)
@@ -164,28 +92,6 @@ class RuntimeClient:
     def resume(self, container_id: str) -> None:
         """Resumes a paused container."""
         self.call(names.OP_RESUME, id=container_id)
-
-    def subscribe(self) -> None:
-        """Subscribes to events, which `events` then yields."""
-        self.call(names.OP_SUBSCRIBE)
-
-    def events(self, timeout_s: float) -> Iterator[ExitEvent | OomEvent]:
-        """Yields events as they arrive, for `timeout_s` seconds."""
-        deadline = time.monotonic() + timeout_s
-        while True:
-            while self._events:
-                yield self._events.pop(0)
-            if time.monotonic() >= deadline:
-                return
-            try:
-                message = self._receive(deadline)
-            except RuntimeUnavailable:
-                if time.monotonic() >= deadline:
-                    return
-                raise
-            event = protocol.parse_event(message)
-            if event is not None:
-                self._events.append(event)
 
     def version(self) -> Mapping[str, Any]:
         """Returns the supervisor's version, PID, cgroup version and counters."""

@@ -1,7 +1,6 @@
-"""The supervisor protocol on ROOT/runtime.sock: SOCK_SEQPACKET with one JSON message per packet.
+"""The values of the supervisor protocol on ROOT/runtime.sock.
 
-A request is {"seq":N,"op":OP,...}. Its response is {"seq":N,"ok":{...}} or
-{"seq":N,"error":{"kind":K,"message":M,...}}. Responses may arrive out of order.
+`orch_kernel.packets.wire` describes its packets. Responses may arrive out of order.
 
 After `subscribe`, the supervisor also sends {"event":"exit"|"oom",...}. Events are not replayed, so a client must list
 the containers after reconnecting.
@@ -11,18 +10,14 @@ Clients read the values below, and ignore keys that a newer supervisor may add. 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
 from msgspec import Struct, convert, field
 
-from orch_kernel import KernelError
-from orch_runtime.errors import ProtocolFailure, RuntimeFailure, from_wire
 from orch_runtime.names import (
     EVENT_EXIT,
     EVENT_OOM,
-    MAX_MESSAGE_BYTES,
 )
 
 
@@ -133,44 +128,3 @@ def parse_event(message: Mapping[str, Any]) -> ExitEvent | OomEvent | None:
     if message.get("event") == EVENT_OOM:
         return convert(message, OomEvent)
     return None
-
-
-def encode(message: Mapping[str, object]) -> bytes:
-    """Encodes one message.
-
-    Raises:
-        ProtocolFailure: It is larger than MAX_MESSAGE_BYTES.
-    """
-    data = json.dumps(message, separators=(",", ":")).encode()
-    if len(data) > MAX_MESSAGE_BYTES:
-        raise ProtocolFailure(f"message of {len(data)} bytes; the limit is {MAX_MESSAGE_BYTES}")
-    return data
-
-
-def decode(data: bytes) -> dict[str, Any]:
-    """Decodes one message.
-
-    Raises:
-        ProtocolFailure: It is not a JSON object.
-    """
-    try:
-        message = json.loads(data)
-    except ValueError as error:
-        raise ProtocolFailure(f"not JSON: {error}") from error
-    if not isinstance(message, dict):
-        raise ProtocolFailure("a message must be a JSON object")
-    return message
-
-
-def parse_response(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the result in a response, or raises the error that it reports."""
-    error = message.get("error")
-    if isinstance(error, dict):
-        raise parse_error(error)
-    ok = message.get("ok")
-    return ok if isinstance(ok, dict) else {}
-
-
-def parse_error(error: Mapping[str, Any]) -> RuntimeFailure | KernelError:
-    """Rebuilds the exception from an error response."""
-    return from_wire(str(error.get("kind", "")), str(error.get("message", "")), dict(error))

@@ -27,9 +27,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import dockerd
 from bench.container_start import Bench, _pss_kib, _without_cgroup2
-from orch_runtime.client import RuntimeClient
 from orch_runtime.daemon import ensure_keeper
 from orch_runtime.protocol import ExitEvent
+from runtime.client import RuntimeClient
 
 CONTROLLERS = ("memory", "cpu", "pids", "freezer", "devices", "blkio")
 IDLE = 100

@@ -30,12 +30,12 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison
-from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES, compile_config, default_config
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.daemon import ensure_keeper
 from orch_runtime.plan import BindRootfs, LogOptions, OverlayRootfs, Plan
+from runtime.client import RuntimeClient
 
 PAYLOAD = r"""
 #include <stdio.h>

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
+from runtime.client import RuntimeClient
 from runtime.runtime_node import BUSYBOX, RuntimeNode, make_busybox_rootfs, wait_for
 
 

@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.config import compile_config, default_config
 from orch_runtime.daemon import ensure_keeper, is_listening
 from orch_runtime.errors import RuntimeUnavailable
 from orch_runtime.plan import LogOptions, OverlayRootfs, Plan
 from orch_runtime.protocol import ContainerState, ExitEvent
+from runtime.client import RuntimeClient
 
 BUSYBOX = "/usr/bin/busybox"
 APPLETS = [

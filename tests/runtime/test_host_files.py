@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from orch_images.layers.size_limit import LayerLimit
-from orch_runtime.client import RuntimeClient
 from orch_runtime.config.defaults import DEFAULT_MASKED_PATHS
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, wait_for
 
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from orch_kernel import KernelError
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import RuntimeFailure
 from orch_runtime.plan import Plan
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode
 
 

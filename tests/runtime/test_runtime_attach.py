@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import WrongState
 from orch_runtime.plan import Plan
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.daemon import ensure_keeper
 from orch_runtime.errors import RuntimeUnavailable, SupervisorRefused
 from orch_runtime.keeper import sealed_program
 from orch_runtime.plan import Plan
 from orch_runtime.protocol import ContainerState
 from processes import idle_shell
+from runtime.client import RuntimeClient
 from runtime.runtime_node import BUSYBOX, RuntimeNode, kill_and_wait, wait_for
 
 SEED = int(os.environ.get("ORCH_TEST_SEED", "1"))

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 import orch_runtime
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import StartFailed
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode
 
 _REMOUNT_WRITABLE = """

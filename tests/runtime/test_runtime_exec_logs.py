@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import InvalidConfig, WrongState
 from orch_runtime.plan import LogOptions, Plan
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, wait_for
 
 

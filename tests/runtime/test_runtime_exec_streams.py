@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import ContainerNotFound, InvalidConfig
 from orch_runtime.plan import Plan
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 

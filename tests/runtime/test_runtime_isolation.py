@@ -13,13 +13,13 @@ import pytest
 
 from orch_kernel import KernelError
 from orch_runtime.cgroups.v1 import CgroupV1
-from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.mounts import SUBPATH_OPTION
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.errors import StartFailed
 from orch_runtime.supervisor.launch import restrict_mknod
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, wait_for
 
 

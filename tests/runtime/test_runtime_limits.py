@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from orch_kernel import KernelError
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import SupervisorRefused, WrongState
 from orch_runtime.protocol import OomEvent
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, wait_for
 
 MIB = 1 << 20

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.plan import LogOptions
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, wait_for
 
 

@@ -17,10 +17,10 @@ from orch_agent.containers.processes import user_names
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.partner import join_partner
 from orch_proto.objects_pb2 import Task
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import ContainerNotFound, SupervisorRefused, WrongState
 from orch_runtime.names import DEFAULT_POOL_SIZE
 from orch_runtime.supervisor.core import MAX_IN_FLIGHT
+from runtime.client import RuntimeClient
 from runtime.runtime_node import BUSYBOX, RuntimeNode, kill_and_wait, wait_for
 
 pytestmark = pytest.mark.promise

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import ContainerExists, ContainerNotFound, StartFailed, WrongState
 from orch_runtime.supervisor.core import MAX_IN_FLIGHT
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, first_exit, wait_for
 
 

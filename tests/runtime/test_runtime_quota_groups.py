@@ -13,9 +13,9 @@ import pytest
 
 from orch_runtime import names
 from orch_runtime.cgroups import read_cgroup_mounts
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import Plan
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, wait_for
 
 MIB = 1 << 20

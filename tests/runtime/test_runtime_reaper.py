@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from orch_runtime.client import RuntimeClient
 from orch_runtime.protocol import ExecResult, parse_exec
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from orch_agent.id_ranges import IdShift
 from orch_agent.task.setup.userns import add_namespace
-from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import StartFailed
 from orch_runtime.plan import Plan
+from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode
 
 

@@ -6,21 +6,21 @@ retried and must not outlive its client.
 
 from __future__ import annotations
 
-import array
 import asyncio
-import json
-import socket
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
-from orch_agent.errors import LinkLost, LinkRefused
-from orch_runtime.names import EVENT_EXEC_STARTED, MAX_MESSAGE_BYTES
+from orch_agent.errors import LinkLost
+from orch_agent.packet_client import JsonObject, PacketConnection
+from orch_kernel.packets import wire
+from orch_runtime.names import EVENT_EXEC_STARTED
 
 CALL_WAIT_S = 10.0
 
 
-class SupervisorConnection:
+class SupervisorConnection(PacketConnection):
     """A connection to the supervisor, used as an asynchronous context manager.
 
     Args:
@@ -28,33 +28,29 @@ class SupervisorConnection:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        self._sequence = 0
-        self._pending: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        super().__init__(path, self._on_event, "the runtime was restarted, which stopped the command; run it again")
+        #: Set when the connection's command has started.
         self.started = asyncio.Event()
-        self._reader: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         try:
-            self._socket.connect(str(self._path))
+            self._connect()
         except OSError as error:
-            self._socket.close()
             raise LinkLost(f"cannot reach the runtime on this node: {error.strerror}; try again") from error
-        self._reader = asyncio.get_running_loop().create_task(self._read())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._reader is not None:
-            self._reader.cancel()
-            await asyncio.wait({self._reader})
-        self._socket.close()
-        for response in self._pending.values():
+        self._close_socket()
+        for response in self._in_flight.values():
             response.cancel()
+
+    def _on_event(self, message: JsonObject) -> None:
+        if message["event"] == EVENT_EXEC_STARTED:
+            self.started.set()
 
     def send(
         self, operation: str, fields: Mapping[str, object], descriptors: Sequence[int] = ()
-    ) -> tuple[int, asyncio.Future[dict[str, Any]]]:
+    ) -> tuple[int, asyncio.Future[JsonObject]]:
         """Sends a request and returns its sequence number and a future for the response.
 
         The future raises LinkRefused or LinkLost if the request fails.
@@ -62,19 +58,15 @@ class SupervisorConnection:
         Raises:
             LinkLost: the supervisor is unreachable.
         """
-        self._sequence += 1
-        response: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
-        data = json.dumps({"seq": self._sequence, "op": operation, **fields}, separators=(",", ":")).encode()
-        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
+        if self._socket is None:
+            raise LinkLost("the connection to the runtime is closed; try again")
         try:
             # Only a few requests are ever in flight, so they fit in the socket buffer.
-            self._socket.sendmsg([data], rights)
+            return self._request(operation, fields, partial(wire.send, self._socket, descriptors=descriptors))
         except OSError as error:
             raise LinkLost(f"lost the connection to the runtime: {error.strerror}; try again") from error
-        self._pending[self._sequence] = response
-        return self._sequence, response
 
-    async def call(self, operation: str, fields: Mapping[str, object]) -> dict[str, Any]:
+    async def call(self, operation: str, fields: Mapping[str, object]) -> JsonObject:
         """Sends a request and returns the response.
 
         Raises:
@@ -87,33 +79,3 @@ class SupervisorConnection:
                 return await response
         except TimeoutError as error:
             raise LinkLost(f"the runtime did not respond to {operation!r} within {CALL_WAIT_S:g} s") from error
-
-    async def _read(self) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                packet = await loop.sock_recv(self._socket, MAX_MESSAGE_BYTES)
-            except OSError:
-                packet = b""
-            if not packet:
-                lost = LinkLost("the runtime was restarted, which stopped the command; run it again")
-                for response in self._pending.values():
-                    if not response.done():
-                        response.set_exception(lost)
-                return
-            self._dispatch(json.loads(packet))
-
-    def _dispatch(self, message: dict[str, Any]) -> None:
-        if message.get("event") == EVENT_EXEC_STARTED:
-            self.started.set()
-            return
-        response = self._pending.get(message.get("seq", 0))
-        if response is None or response.done():
-            return
-        if "error" in message:
-            error = message["error"]
-            response.set_exception(
-                LinkRefused(str(error.get("kind", "error")), str(error.get("message", "no message")))
-            )
-        else:
-            response.set_result(message.get("ok") or {})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import socket
 
 from orch_kernel import KernelError
 
@@ -32,16 +31,3 @@ def close_all(descriptors: list[int]) -> None:
     for fd in descriptors:
         if fd >= 0:
             os.close(fd)
-
-
-def listen_at(path: str) -> socket.socket:
-    """Listens on a root-only SOCK_SEQPACKET socket, replacing any old file."""
-    try:
-        os.unlink(path)
-    except FileNotFoundError:
-        pass
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(path)
-    os.chmod(path, 0o600)
-    listener.listen(128)
-    return listener

@@ -15,10 +15,10 @@ import select
 import socket
 
 from orch_kernel import fdstore
+from orch_kernel.packets.server import listen_at
 from orch_runtime import names
 from orch_runtime.child.steps import close_all_except
 from orch_runtime.supervisor.failures import log_failure
-from orch_runtime.supervisor.files import listen_at
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

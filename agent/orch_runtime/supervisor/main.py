@@ -12,6 +12,7 @@ import traceback
 
 from orch_kernel import fdstore, process
 from orch_kernel.loop import Loop
+from orch_kernel.packets.server import listen_at
 from orch_runtime.cgroups import open_backend
 from orch_runtime.keeper import BestEffortStderr
 from orch_runtime.log import INFO, log
@@ -19,7 +20,6 @@ from orch_runtime.names import DEFAULT_POOL_SIZE, SOCKET_NAME
 from orch_runtime.supervisor.children import ChildPool
 from orch_runtime.supervisor.core import Supervisor
 from orch_runtime.supervisor.execs import Execs
-from orch_runtime.supervisor.files import listen_at
 from orch_runtime.supervisor.fork_server import ForkServer
 from orch_runtime.supervisor.handover import hand_over_and_exit, receive_handover
 from orch_runtime.supervisor.operations import Operations

@@ -14,12 +14,13 @@ from orch_runtime.supervisor.usage import container_usage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from orch_kernel.packets.server import Connection, Request
     from orch_runtime.plan import LimitsPlan
     from orch_runtime.supervisor.commands import StreamingCommand
     from orch_runtime.supervisor.container import Container
     from orch_runtime.supervisor.core import Supervisor
     from orch_runtime.supervisor.execs import Execs
-    from orch_runtime.supervisor.server import Handler, Request, SupervisorPeer
+    from orch_runtime.supervisor.server import Handler
 
 PROTOCOL_VERSION = 1
 _LIMIT_NAMES = {
@@ -44,7 +45,7 @@ class Operations:
         self.supervisor = supervisor
         self.execs = execs
         self._code = code_version()
-        self._running: dict[tuple[SupervisorPeer, int], StreamingCommand] = {}
+        self._running: dict[tuple[Connection, int], StreamingCommand] = {}
         self.handlers: dict[str, Handler] = {
             names.OP_CREATE: self._launch,
             names.OP_RUN: self._launch,

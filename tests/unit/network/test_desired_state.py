@@ -11,8 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_network import fields, limits, protocol
+from orch_kernel.packets import wire
+from orch_kernel.packets.server import listen_at
+from orch_network import fields, limits
 from orch_network.addresses import IPV4, IPV6, parse_subnet
+from orch_network.client import NetworkClient
 from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.tables import change_elements
 from orch_network.datapath.task_link import link_name
@@ -90,9 +93,9 @@ def test_nonsense_is_refused_with_a_typed_error(value: object) -> None:
 
 @given(st.binary(max_size=100))
 def test_packets_decode_to_objects_or_are_invalid(data: bytes) -> None:
-    """A packet either decodes to an object or raises InvalidRequest."""
-    with contextlib.suppress(InvalidRequest):
-        assert isinstance(protocol.decode(data), dict)
+    """A packet either decodes to an object or raises PacketError."""
+    with contextlib.suppress(wire.PacketError):
+        assert isinstance(wire.decode(data), dict)
 
 
 @pytest.mark.parametrize("text", ["10.0.1.0", "10.0.1.5/24", "10.0.1.0/33", "10.0.1.0/-1", "a/24", "10.0.1.0/7", ""])
@@ -112,15 +115,16 @@ def test_invalid_dns_names_are_rejected(name: str) -> None:
 def test_errors_keep_their_kind_across_the_socket() -> None:
     """The client raises the same error class as the server, or the base class for an unknown kind."""
     with pytest.raises(Conflict, match="taken"):
-        protocol.read_response({"error": {"kind": "conflict", "message": "taken"}})
+        raise NetworkClient.rebuild_error({"kind": "conflict", "message": "taken"})
     with pytest.raises(NetworkError):
-        protocol.read_response({"error": {"kind": "kernel", "message": "no"}})
+        raise NetworkClient.rebuild_error({"kind": "kernel", "message": "no"})
 
 
-def test_a_message_above_the_limit_is_refused_by_its_sender() -> None:
-    """An oversized request fails with advice instead of hanging."""
-    with pytest.raises(InvalidRequest, match="in parts"):
-        protocol.request(1, "services_set", services=["x" * limits.MAX_MESSAGE_BYTES])
+def test_a_message_above_the_limit_is_refused_by_its_sender(tmp_path: Path) -> None:
+    """An oversized request fails with the limit instead of hanging."""
+    path = str(tmp_path / "s")
+    with listen_at(path), NetworkClient(path) as client, pytest.raises(InvalidRequest, match="limit is 2097152 bytes"):
+        client.call("services_set", services=["x" * limits.MAX_MESSAGE_BYTES])
 
 
 ELEMENTS = st.dictionaries(st.binary(min_size=4, max_size=4), st.binary(min_size=4, max_size=4), max_size=20)
