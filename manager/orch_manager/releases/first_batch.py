@@ -2,11 +2,16 @@
 
 A replica passes when its health check does. Without one, it must stay up for the monitor period. In a pod, each member
 must pass. Until then no further batch begins, and the stable revision keeps its slots, so an early crash does no harm.
+
+A task on a dead node seems to stay up until the node is marked down. So the period counts only once the node has been
+heard from after its end.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
 
 from orch_manager.state.task_states import is_serving
 from orch_model.services.canary import written_sources
@@ -17,6 +22,22 @@ from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
 
+#: How often to look for an awaited heartbeat. It changes nothing in the store, so it wakes no loop.
+HEARTBEAT_CHECK_MS: Final = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeats:
+    """How up to date the leader's view of each node is."""
+
+    now_ms: int
+    #: Returns how long the node with an ID has not been heard from.
+    silence_s: Callable[[str], int]
+
+    def was_heard_since(self, node_id: str, at_ms: int) -> bool:
+        """Returns whether a node would have reported a crash that happened before `at_ms`, to within a second."""
+        return self.now_ms - self.silence_s(node_id) * 1000 >= at_ms
+
 
 class FirstBatch:
     """The serving replicas of a service's latest revision.
@@ -25,16 +46,24 @@ class FirstBatch:
         service: The service that is being rolled out.
         tasks: The tasks to choose from.
         sharer_tasks: The tasks of the other members of its pod.
+        heartbeats: When their nodes were last heard from.
     """
 
-    def __init__(self, service: Service, tasks: Iterable[Task], sharer_tasks: Mapping[Slot, Sequence[Task]]) -> None:
+    def __init__(
+        self,
+        service: Service,
+        tasks: Iterable[Task],
+        sharer_tasks: Mapping[Slot, Sequence[Task]],
+        heartbeats: Heartbeats,
+    ) -> None:
         self._service = service
+        self._heartbeats = heartbeats
         new = (task for task in tasks if is_serving(task) and belongs_to(task, service))
         self._pods = [[task, *sharer_tasks.get(slot_of(task), ())] for task in new]
 
-    def has_passed(self, now_ms: int) -> bool:
+    def has_passed(self) -> bool:
         """Returns whether a replica has passed."""
-        return bool(self._pods) and self.end_ms() <= now_ms
+        return bool(self._pods) and self.end_ms() <= self._heartbeats.now_ms
 
     def end_ms(self) -> int:
         """Returns when the first replica will have passed, or 0 if none serves."""
@@ -47,12 +76,17 @@ class FirstBatch:
         return self.end_ms()
 
     def _passed_at_ms(self, pod: Sequence[Task]) -> int:
-        return max(monitored_until_ms(task, self._service) for task in pod if is_serving(task))
+        return max(monitored_until_ms(task, self._service, self._heartbeats) for task in pod if is_serving(task))
 
 
-def monitored_until_ms(task: Task, service: Service) -> int:
+def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> int:
     """Returns when a running task has shown that its revision does not crash early, or 0 if that is known already."""
     is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
     if is_rollback or task.status.health.state == HEALTH_STATE_HEALTHY:
         return 0
-    return task.running_since_unix_ms + monitor_ms(effective_config(service))
+    period_ms = monitor_ms(effective_config(service))
+    end_ms = task.running_since_unix_ms + period_ms
+    needs_confirmation = period_ms > 0 and end_ms <= heartbeats.now_ms
+    if needs_confirmation and not heartbeats.was_heard_since(task.node_id, end_ms):
+        return heartbeats.now_ms + HEARTBEAT_CHECK_MS
+    return end_ms

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from orch_manager.releases.first_batch import HEARTBEAT_CHECK_MS, Heartbeats
 from orch_manager.releases.pods import rollout_members
 from orch_manager.releases.stack_outcomes import is_on_trial
 from orch_manager.state import task_states
@@ -23,7 +24,6 @@ from orch_model.services.verdict import Evidence, Verdict, judge, monitor_period
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
 
-_HEARTBEAT_CHECK_MS = 1000
 _GOOD: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONITORED, objects.RELEASE_OUTCOME_CANARY)
 
 
@@ -52,7 +52,7 @@ def record_verdict(
     if verdict.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
         verdict = Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
     if verdict.outcome in _GOOD and _is_recovery_unconfirmed(evidence, silence_s):
-        return transaction.now_unix_ms + _HEARTBEAT_CHECK_MS
+        return transaction.now_unix_ms + HEARTBEAT_CHECK_MS
     if _replaces_with_nothing(transaction, service):
         verdict = Verdict(objects.RELEASE_OUTCOME_FAILED, objects.CAUSE_UNPLACED)
     edited.outcome = verdict.outcome
@@ -88,8 +88,9 @@ def _is_recovery_unconfirmed(evidence: Evidence, silence_s: Callable[[str], int]
         return False
     period_ms = monitor_period_ms(evidence.service)
     restarted = (task for task in evidence.tasks if task.restart_count and task_states.is_serving(task))
-    return any(
-        evidence.now_ms - silence_s(task.node_id) * 1000 < task.running_since_unix_ms + period_ms for task in restarted
+    heartbeats = Heartbeats(evidence.now_ms, silence_s)
+    return not all(
+        heartbeats.was_heard_since(task.node_id, task.running_since_unix_ms + period_ms) for task in restarted
     )
 
 

@@ -255,6 +255,12 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         RunJob(),
     ),
     "idle-service-wakes-as-the-candidate": (Shape(route=True, idle=True), Deploy(), FallAsleep(), Deploy("crashes")),
+    "candidate-lasts-on-a-dead-node": (
+        Shape(replicas=1, health_check=False),
+        Deploy(),
+        Deploy("crashes late", hurry=True),
+        LoseNode(0),
+    ),
     "unplaceable-candidate-stops-healing": (Shape(replicas=1), Deploy(), Deploy("unplaceable"), LoseNode(0)),
     "new-leader-accepts-failing-requests": (
         Shape(route=True, failure_action="rollback"),

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from orch_manager.releases.first_batch import Heartbeats
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task, TaskMove
@@ -124,3 +125,10 @@ class ServiceContext:
     sharer_tasks: Mapping[Slot, Sequence[Task]] = field(default_factory=dict)
     #: How many empty slots to fill at most. The next round fills more.
     most_created: int = sys.maxsize
+    #: Returns how long the node with an ID has not been heard from.
+    silence_s: Callable[[str], int] = lambda _node_id: 0
+
+    @property
+    def heartbeats(self) -> Heartbeats:
+        """When each node was last heard from."""
+        return Heartbeats(self.now_ms, self.silence_s)

@@ -193,7 +193,7 @@ class Focus:
             if is_sound and (task.spec_version != version or not (is_placed or _may_stay(task, context))):
                 return self._queued
             # A slot that is done tells the update that its first batch has passed.
-            has_passed = bool(self._done) or context.now_ms >= monitored_until_ms(task, service)
+            has_passed = bool(self._done) or context.now_ms >= monitored_until_ms(task, service, context.heartbeats)
             return self._done if is_sound and is_over and is_placed and has_passed else self._changed
         if task.spec_version != version or not is_placed:
             return self._changed

@@ -38,7 +38,7 @@ from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_C
 _REPORT_CHECK_MS: Final = 250
 
 
-def reconcile(turn: Turn, silence_s: Callable[[str], int]) -> None:
+def reconcile(turn: Turn) -> None:
     """Brings a service's tasks closer to its spec, and judges the result."""
     _forget_routes(turn)
     service = turn.service
@@ -51,7 +51,9 @@ def reconcile(turn: Turn, silence_s: Callable[[str], int]) -> None:
         return
     if turn.transaction.can_stage(Service, service.id):
         context = turn.context()
-        turn.wake_at(record_verdict(turn.transaction, context.service, context.tasks, context.resting_done, silence_s))
+        turn.wake_at(
+            record_verdict(turn.transaction, context.service, context.tasks, context.resting_done, context.silence_s)
+        )
     else:
         turn.is_unfinished = True
 

@@ -66,7 +66,7 @@ class Slots:
         is_first = (
             shares_slots(self.service)
             and not self.context.resting_done
-            and not self.first_batch(self.context.tasks).has_passed(self.context.now_ms)
+            and not self.first_batch(self.context.tasks).has_passed()
         )
         return Reach(self.all, self.updated, is_first)
 
@@ -93,7 +93,7 @@ class Slots:
 
     def first_batch(self, tasks: Iterable[Task]) -> FirstBatch:
         """Returns the candidate's serving replicas among some of the tasks."""
-        return FirstBatch(self.service, tasks, self.context.sharer_tasks)
+        return FirstBatch(self.service, tasks, self.context.sharer_tasks, self.context.heartbeats)
 
     def is_stable(self, slot: Slot) -> bool:
         """Returns whether a held rollout leaves a slot to the stable revision."""

@@ -53,4 +53,4 @@ def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None
 
 
 def _has_passed(context: ServiceContext) -> bool:
-    return FirstBatch(context.service, context.tasks, context.sharer_tasks).has_passed(context.now_ms)
+    return FirstBatch(context.service, context.tasks, context.sharer_tasks, context.heartbeats).has_passed()
