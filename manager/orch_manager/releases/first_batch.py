@@ -76,7 +76,8 @@ class FirstBatch:
         return self.end_ms()
 
     def _passed_at_ms(self, pod: Sequence[Task]) -> int:
-        return max(monitored_until_ms(task, self._service, self._heartbeats) for task in pod if is_serving(task))
+        # A sharer that has crashed counts too. Otherwise its crash would let a healthy owner pass at once.
+        return max(monitored_until_ms(task, self._service, self._heartbeats) for task in pod)
 
 
 def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> int:
@@ -86,7 +87,7 @@ def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> 
         return 0
     period_ms = monitor_ms(effective_config(service))
     end_ms = task.running_since_unix_ms + period_ms
-    needs_confirmation = period_ms > 0 and end_ms <= heartbeats.now_ms
+    needs_confirmation = is_serving(task) and period_ms > 0 and end_ms <= heartbeats.now_ms
     if needs_confirmation and not heartbeats.was_heard_since(task.node_id, end_ms):
         return heartbeats.now_ms + HEARTBEAT_CHECK_MS
     return end_ms
