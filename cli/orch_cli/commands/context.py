@@ -16,49 +16,70 @@ from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note, pri
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import write_context
 from orch_cli.output.inspection import add_inspect_options, print_inspected
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    flag_text,
+    natural_key,
+    print_listing,
+)
 from orch_cli.output.units import format_time
 from orch_proto import defaults
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.identity import Identity
 from orch_support.state_files import write_file
 
-CONTEXTS: Final = Listing(
+
+@dataclasses.dataclass
+class _Summary:
+    """As much as can be read of a context."""
+
+    name: str
+    is_current: bool
+    description: str = ""
+    endpoints: tuple[str, ...] = ()
+    user: str = ""
+    expires_at_unix_ms: int = 0
+    #: Why it is unusable, if it is.
+    error: str = ""
+
+
+CONTEXTS: Final = Listing[_Summary](
     columns=(
-        ("Name", "NAME"),
-        ("Description", "DESCRIPTION"),
-        ("Endpoint", "ENDPOINT"),
-        ("User", "USER"),
-        ("Expires", "EXPIRES"),
-        ("Error", "ERROR"),
+        Column("Name", "NAME", lambda each: f"{each.name} *" if each.is_current else each.name),
+        Column("Description", "DESCRIPTION", lambda each: each.description),
+        Column("Endpoint", "ENDPOINT", lambda each: ",".join(each.endpoints)),
+        Column("User", "USER", lambda each: each.user),
+        Column("Expires", "EXPIRES", lambda each: format_time(each.expires_at_unix_ms)),
+        Column("Error", "ERROR", lambda each: each.error),
     ),
     quiet="Id",
-    extra=(("Id", "ID"), ("Current", "CURRENT")),
+    extra=(
+        Column("Id", "ID", lambda each: each.name),
+        Column("Current", "CURRENT", lambda each: flag_text(each.is_current)),
+    ),
 )
+
 _MAX_FILE_BYTES: Final = 256 * 1024
 
 
-def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
-    """Returns the table row of a context, with an error if the context is unusable."""
-    row = {field: "" for field, _ in (*CONTEXTS.columns, *CONTEXTS.extra)}
-    row.update({"Id": name, "Name": f"{name} *" if name == current else name, "Current": str(name == current).lower()})
+def _summarize(store: ContextStore, name: str, current: str) -> _Summary:
+    summary = _Summary(name, is_current=name == current)
     if name == DEFAULT_CONTEXT:
-        return row | {"Description": "the manager on this host", "Endpoint": default_host()}
-
+        return dataclasses.replace(summary, description="the manager on this host", endpoints=(default_host(),))
     try:
         context = store.load(name)
-        row |= {"Description": context.description, "Endpoint": ",".join(context.endpoints)}
-        if context.ssh_url:
-            return row
-        identity = _identity(context)
-        row |= {
-            "User": f"{identity.name} ({identity.role.removeprefix('orch-user-')})",
-            "Expires": format_time(identity.facts.not_after_unix_ms),
-        }
-        identity.check_valid()
+        summary.description = context.description
+        summary.endpoints = context.endpoints
+        if not context.ssh_url:
+            identity = _identity(context)
+            summary.user = f"{identity.name} ({identity.role.removeprefix('orch-user-')})"
+            summary.expires_at_unix_ms = identity.facts.not_after_unix_ms
+            identity.check_valid()
     except OrchError as error:
-        row["Error"] = error.why or error.what
-    return row
+        summary.error = error.why or error.what
+    return summary
 
 
 def _identity(context: Context) -> Identity:
@@ -69,7 +90,7 @@ def _run_ls(arguments: argparse.Namespace) -> int:
     store = ContextStore()
     current = store.current()
     names = [DEFAULT_CONTEXT, *sorted(store.names(), key=natural_key)]
-    print_listing(CONTEXTS, [_row(store, name, current) for name in names], arguments)
+    print_listing(CONTEXTS, CONTEXTS.rows(_summarize(store, name, current) for name in names), arguments)
     return EXIT_OK
 
 

@@ -5,14 +5,20 @@ from __future__ import annotations
 import argparse
 import sys
 from contextlib import aclosing
-from typing import Final
+from typing import Final, NamedTuple
 
 import orch
 from orch_cli.commands.logs import LineWriter
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    print_listing,
+    short_id,
+)
 from orch_cli.output.units import format_ago, format_elapsed, format_time
 from orch_model.job_runs import describe_cron, describe_run, describe_schedule, next_run, outcome_word
 from orch_model.services.modes import is_scheduled
@@ -22,30 +28,36 @@ from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.clock import now_unix_ms
 
 
-def _listing(*headers: str) -> Listing:
-    columns = tuple((header.title().replace(" ", ""), header) for header in headers)
-    return Listing(columns, quiet=columns[0][0])
+def _last_run(job: orch.Job) -> JobRun | None:
+    """Returns the newest run that took place. Those that were skipped or missed have no number."""
+    return next((run for run in reversed(job.runs) if run.number), None)
 
 
-_JOBS: Final = _listing("NAME", "SCHEDULE", "NEXT RUN", "LAST RUN", "OUTCOME")
-_RUNS: Final = _listing("RUN", "STARTED", "DURATION", "OUTCOME", "EXIT CODE", "TASK", "REASON")
+def _last_start(job: orch.Job) -> str:
+    run = _last_run(job)
+    return format_ago(run.started_at_unix_ms) if run else ""
 
 
-def _job_row(job: orch.Job) -> dict[str, str]:
-    service = job.service
-    last = next((run for run in reversed(job.runs) if run.number), None)
-    return {
-        "Name": service.spec.annotations.name,
-        "Schedule": describe_cron(service),
-        "NextRun": next_run(service) if is_scheduled(service) else "",
-        "LastRun": format_ago(last.started_at_unix_ms) if last else "",
-        "Outcome": outcome_word(last) if last else "",
-    }
+def _last_outcome(job: orch.Job) -> str:
+    run = _last_run(job)
+    return outcome_word(run) if run else ""
+
+
+_JOBS: Final = Listing[orch.Job](
+    columns=(
+        Column("Name", "NAME", lambda job: job.service.spec.annotations.name),
+        Column("Schedule", "SCHEDULE", lambda job: describe_cron(job.service)),
+        Column("NextRun", "NEXT RUN", lambda job: next_run(job.service) if is_scheduled(job.service) else ""),
+        Column("LastRun", "LAST RUN", _last_start),
+        Column("Outcome", "OUTCOME", _last_outcome),
+    ),
+    quiet="Name",
+)
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        rows = map(_job_row, await cluster.jobs.list())
+        rows = _JOBS.rows(await cluster.jobs.list())
     print_listing(_JOBS, sorted(rows, key=lambda row: row["Name"]), arguments)
     return EXIT_OK
 
@@ -56,18 +68,35 @@ def _tasks_of(job: orch.Job, run: JobRun) -> list[Task]:
     return [task for task in started if task.job_iteration == run.number]
 
 
-def _run_row(job: orch.Job, run: JobRun) -> dict[str, str]:
-    is_running = run.outcome == RUN_OUTCOME_RUNNING and run.started_at_unix_ms
-    duration_ms = now_unix_ms() - run.started_at_unix_ms if is_running else run.duration_ms
-    return {
-        "Run": str(run.number or ""),
-        "Started": format_time(run.started_at_unix_ms),
-        "Duration": format_elapsed(duration_ms / 1000) if run.number else "",
-        "Outcome": outcome_word(run),
-        "ExitCode": str(run.exit_code) if run.HasField("exit_code") else "",
-        "Task": (run.task_id or next((task.id for task in _tasks_of(job, run)), ""))[:12],
-        "Reason": run.reason if run.number else describe_run(run),
-    }
+class _ListedRun(NamedTuple):
+    job: orch.Job
+    run: JobRun
+
+    def duration(self) -> str:
+        run = self.run
+        is_running = run.outcome == RUN_OUTCOME_RUNNING and run.started_at_unix_ms
+        duration_ms = now_unix_ms() - run.started_at_unix_ms if is_running else run.duration_ms
+        return format_elapsed(duration_ms / 1000) if run.number else ""
+
+    def task_id(self) -> str:
+        if self.run.task_id:
+            return self.run.task_id
+        tasks = _tasks_of(self.job, self.run)
+        return tasks[0].id if tasks else ""
+
+
+_RUNS: Final = Listing[_ListedRun](
+    columns=(
+        Column("Run", "RUN", lambda each: str(each.run.number or "")),
+        Column("Started", "STARTED", lambda each: format_time(each.run.started_at_unix_ms)),
+        Column("Duration", "DURATION", _ListedRun.duration),
+        Column("Outcome", "OUTCOME", lambda each: outcome_word(each.run)),
+        Column("ExitCode", "EXIT CODE", lambda each: str(each.run.exit_code) if each.run.HasField("exit_code") else ""),
+        Column("Task", "TASK", _ListedRun.task_id, shorten=short_id),
+        Column("Reason", "REASON", lambda each: each.run.reason if each.run.number else describe_run(each.run)),
+    ),
+    quiet="Run",
+)
 
 
 def _configure_history(parser: argparse.ArgumentParser) -> None:
@@ -87,7 +116,7 @@ async def _run_history(arguments: argparse.Namespace) -> int:
             for task in tasks:
                 await _print_logs(cluster, job, task)
             return EXIT_OK
-    print_listing(_RUNS, [_run_row(job, run) for run in reversed(job.runs)], arguments)
+    print_listing(_RUNS, _RUNS.rows(_ListedRun(job, run) for run in reversed(job.runs)), arguments)
     if is_scheduled(job.service) and arguments.format == "table" and not arguments.quiet:
         sys.stdout.flush()
         note(f"{name}: {describe_schedule(job.service)}")

@@ -12,29 +12,45 @@ from orch_cli.connection import apply_to_references, connect
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs, parse_time
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    flag_text,
+    labels_text,
+    natural_key,
+    print_listing,
+    short_id,
+)
 from orch_cli.output.units import format_time
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION, asks_for_encryption
 from orch_proto import defaults
 from orch_proto.node_pb2 import PruneFilter
+from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
 from orch_support.text import is_decimal
 
-NETWORKS: Final = Listing(
-    columns=(("ID", "NETWORK ID"), ("Name", "NAME"), ("Driver", "DRIVER"), ("Scope", "SCOPE")),
+NETWORKS: Final = Listing[Network](
+    columns=(
+        Column("ID", "NETWORK ID", lambda network: network.id, shorten=short_id),
+        Column("Name", "NAME", lambda network: network.spec.annotations.name),
+        Column("Driver", "DRIVER", lambda network: network.spec.driver or "overlay"),
+        Column("Scope", "SCOPE", lambda network: "local" if network.spec.driver == "bridge" else "cluster"),
+    ),
     quiet="ID",
     extra=(
-        ("Subnet", "SUBNET"),
-        ("IPv4", "IPV4"),
-        ("IPv6", "IPV6"),
-        ("Internal", "INTERNAL"),
-        ("Attachable", "ATTACHABLE"),
-        ("Team", "TEAM"),
-        ("Labels", "LABELS"),
-        ("CreatedAt", "CREATED AT"),
+        Column("Subnet", "SUBNET", lambda network: ", ".join(pool.subnet for pool in network.ipam.pools)),
+        Column("IPv4", "IPV4", lambda network: flag_text(not network.spec.disable_ipv4)),
+        Column("IPv6", "IPV6", lambda network: flag_text(network.spec.enable_ipv6)),
+        Column("Internal", "INTERNAL", lambda network: flag_text(network.spec.internal)),
+        Column("Attachable", "ATTACHABLE", lambda network: flag_text(network.spec.attachable)),
+        Column("Team", "TEAM", lambda network: network.team),
+        Column("Labels", "LABELS", lambda network: labels_text(network.spec.annotations.labels)),
+        Column("CreatedAt", "CREATED AT", lambda network: format_time(network.meta.created_at_unix_ms)),
     ),
 )
+
 NETWORK_FILTERS: Final = ("id", "name", "label", "driver", "stack")
 
 
@@ -45,23 +61,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = [each for each in filters if each.key != "scope"]
     async with connect(arguments) as cluster:
         networks = await cluster.networks.list(*filters)
-    rows = [
-        {
-            "ID": short_id(network.id, full=arguments.no_trunc),
-            "Name": network.spec.annotations.name,
-            "Driver": network.spec.driver or "overlay",
-            "Scope": "local" if network.spec.driver == "bridge" else "cluster",
-            "Subnet": ", ".join(pool.subnet for pool in network.ipam.pools),
-            "IPv4": str(not network.spec.disable_ipv4).lower(),
-            "IPv6": str(network.spec.enable_ipv6).lower(),
-            "Internal": str(network.spec.internal).lower(),
-            "Attachable": str(network.spec.attachable).lower(),
-            "Team": network.team,
-            "Labels": ",".join(f"{key}={value}" for key, value in sorted(network.spec.annotations.labels.items())),
-            "CreatedAt": format_time(network.meta.created_at_unix_ms),
-        }
-        for network in networks
-    ]
+    rows = NETWORKS.rows(networks, no_trunc=arguments.no_trunc)
     rows = [row for row in rows if not scopes or row["Scope"] in scopes]
     print_listing(NETWORKS, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)
     return EXIT_OK

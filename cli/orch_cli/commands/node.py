@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import orch
 from orch_cli.connection import apply_to_references, connect, for_each
@@ -12,7 +12,14 @@ from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import AVAILABILITIES, parse_availability
 from orch_cli.options.values import parse_filters, parse_pairs
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    flag_text,
+    natural_key,
+    print_listing,
+)
 from orch_cli.output.objects import add_json_option, print_json
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.transfers import print_volumes, transfer_display
@@ -25,27 +32,45 @@ from orch_proto.daemon_pb2 import MembershipState
 from orch_proto.objects_pb2 import Node, Reachability
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeRole, NodeSpec
 
-NODES: Final = Listing(
+
+class _ListedNode(NamedTuple):
+    node: Node
+    #: Whether it is the manager that served the request.
+    is_self: bool
+
+
+def _manager_status(node: Node) -> str:
+    if node.role != NODE_ROLE_MANAGER and not node.HasField("manager"):
+        return ""
+    return "Leader" if node.manager.leader else enum_word(Reachability, node.manager.reachability).capitalize()
+
+
+def _generic_resources(node: Node) -> str:
+    return " ".join(f"{kind}={value}" for kind, value in values_by_kind(node.description.resources.generic).items())
+
+
+NODES: Final = Listing[_ListedNode](
     columns=(
-        ("ID", "ID"),
-        ("Hostname", "HOSTNAME"),
-        ("Status", "STATUS"),
-        ("Availability", "AVAILABILITY"),
-        ("ManagerStatus", "MANAGER STATUS"),
-        ("EngineVersion", "ENGINE VERSION"),
+        Column("ID", "ID", lambda each: f"{each.node.id} *" if each.is_self else each.node.id),
+        Column("Hostname", "HOSTNAME", lambda each: each.node.description.hostname),
+        Column("Status", "STATUS", lambda each: node_status(each.node).capitalize()),
+        Column("Availability", "AVAILABILITY", lambda each: node_availability(each.node).capitalize()),
+        Column("ManagerStatus", "MANAGER STATUS", lambda each: _manager_status(each.node)),
+        Column("EngineVersion", "ENGINE VERSION", lambda each: each.node.description.engine.version),
     ),
     quiet="PlainID",
     extra=(
-        ("Self", "SELF"),
-        ("TLSStatus", "TLS STATUS"),
-        ("PlainID", "ID"),
-        ("Problems", "PROBLEMS"),
-        ("Address", "ADDRESS"),
-        ("CPUs", "CPUS"),
-        ("Memory", "MEMORY"),
-        ("GenericResources", "GENERIC RESOURCES"),
+        Column("Self", "SELF", lambda each: flag_text(each.is_self)),
+        Column("TLSStatus", "TLS STATUS", lambda each: "Ready" if each.node.certificate.certificate_pem else ""),
+        Column("PlainID", "ID", lambda each: each.node.id),
+        Column("Problems", "PROBLEMS", lambda each: node_problems(each.node)),
+        Column("Address", "ADDRESS", lambda each: each.node.status.address),
+        Column("CPUs", "CPUS", lambda each: f"{each.node.description.resources.nano_cpus / 1e9:g}"),
+        Column("Memory", "MEMORY", lambda each: format_memory(each.node.description.resources.memory_bytes)),
+        Column("GenericResources", "GENERIC RESOURCES", lambda each: _generic_resources(each.node)),
     ),
 )
+
 NODE_FILTERS: Final = ("id", "name", "label", "membership", "role")
 
 
@@ -53,38 +78,10 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, NODE_FILTERS)
     async with connect(arguments) as cluster:
         nodes, info = await cluster.nodes.list(*filters), await cluster.cluster.info()
-    rows = [node_row(node, info.node_id) for node in nodes]
-    listing = NODES
-    if any(row["Problems"] for row in rows):
-        listing = NODES._replace(columns=(*NODES.columns, ("Problems", "PROBLEMS")))
+    rows = NODES.rows(_ListedNode(node, is_self=node.id == info.node_id) for node in nodes)
+    listing = NODES.also_showing("Problems") if any(row["Problems"] for row in rows) else NODES
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Hostname"])), arguments)
     return EXIT_OK
-
-
-def node_row(node: Node, own_id: str) -> dict[str, str]:
-    """Returns the table row of a node. An asterisk marks the manager that served the request."""
-    manager = ""
-    if node.role == NODE_ROLE_MANAGER or node.HasField("manager"):
-        reach = enum_word(Reachability, node.manager.reachability).capitalize()
-        manager = "Leader" if node.manager.leader else reach
-    return {
-        "ID": f"{node.id} *" if node.id == own_id else node.id,
-        "PlainID": node.id,
-        "Self": "true" if node.id == own_id else "false",
-        "Hostname": node.description.hostname,
-        "Status": node_status(node).capitalize(),
-        "Problems": node_problems(node),
-        "Availability": node_availability(node).capitalize(),
-        "ManagerStatus": manager,
-        "EngineVersion": node.description.engine.version,
-        "TLSStatus": "Ready" if node.certificate.certificate_pem else "",
-        "Address": node.status.address,
-        "CPUs": f"{node.description.resources.nano_cpus / 1e9:g}",
-        "Memory": format_memory(node.description.resources.memory_bytes),
-        "GenericResources": " ".join(
-            f"{kind}={value}" for kind, value in values_by_kind(node.description.resources.generic).items()
-        ),
-    }
 
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:

@@ -9,20 +9,38 @@ from typing import Final
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, note
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    print_listing,
+)
 from orch_cli.output.units import format_ago
 from orch_proto.objects_pb2 import Destination
 
-_DESTINATIONS: Final = Listing(
+
+def _result(destination: Destination) -> str:
+    last = destination.last_delivery
+    parts = []
+    if last.error:
+        parts.append(f"failed: {last.error}")
+    elif last.at_unix_ms:
+        parts.append("ok")
+    if destination.queued:
+        parts.append(f"({destination.queued} queued)")
+    return " ".join(parts)
+
+
+_DESTINATIONS: Final = Listing[Destination](
     columns=(
-        ("Name", "NAME"),
-        ("URL", "URL"),
-        ("Receives", "RECEIVES"),
-        ("LastDelivery", "LAST DELIVERY"),
-        ("Result", "RESULT"),
+        Column("Name", "NAME", lambda each: each.name),
+        Column("URL", "URL", lambda each: each.masked_url),
+        Column("Receives", "RECEIVES", lambda each: "heartbeats" if each.heartbeat else "messages"),
+        Column("LastDelivery", "LAST DELIVERY", lambda each: format_ago(each.last_delivery.at_unix_ms) or "never"),
+        Column("Result", "RESULT", _result),
     ),
     quiet="Name",
-    extra=(("AddedBy", "ADDED BY"),),
+    extra=(Column("AddedBy", "ADDED BY", lambda each: each.added_by),),
 )
 
 
@@ -48,27 +66,10 @@ async def _run_add(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-def _result(destination: Destination) -> str:
-    last = destination.last_delivery
-    result = f"failed: {last.error}" if last.error else "ok" if last.at_unix_ms else ""
-    return f"{result} ({destination.queued} queued)".strip() if destination.queued else result
-
-
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         destinations = await cluster.notifications.list()
-    rows = [
-        {
-            "Name": each.name,
-            "URL": each.masked_url,
-            "Receives": "heartbeats" if each.heartbeat else "messages",
-            "LastDelivery": format_ago(each.last_delivery.at_unix_ms) or "never",
-            "Result": _result(each),
-            "AddedBy": each.added_by,
-        }
-        for each in destinations
-    ]
-    print_listing(_DESTINATIONS, rows, arguments)
+    print_listing(_DESTINATIONS, _DESTINATIONS.rows(destinations), arguments)
     return EXIT_OK
 
 

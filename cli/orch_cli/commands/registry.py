@@ -11,14 +11,27 @@ from typing import Any, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    natural_key,
+    print_listing,
+)
 from orch_cli.output.units import format_ago
 from orch_model.images.registries import DEFAULT_REGISTRY
+from orch_proto.control_pb2 import LoginSummary
 
-CREDENTIALS: Final = Listing(
-    columns=(("Registry", "REGISTRY"), ("Stack", "STACK"), ("Service", "SERVICE"), ("UpdatedAt", "UPDATED")),
+CREDENTIALS: Final = Listing[LoginSummary](
+    columns=(
+        Column("Registry", "REGISTRY", lambda login: login.registry),
+        Column("Stack", "STACK", lambda login: login.stack if login.stack or login.service else "(all)"),
+        Column("Service", "SERVICE", lambda login: login.service),
+        Column("UpdatedAt", "UPDATED", lambda login: format_ago(login.updated_at_unix_ms)),
+    ),
     quiet="Registry",
 )
+
 _PASSWORD_BYTES: Final = 64 * 1024
 
 
@@ -102,15 +115,7 @@ async def _run_logout(arguments: argparse.Namespace) -> int:
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         logins = await cluster.registries.list()
-    rows = [
-        {
-            "Registry": login.registry,
-            "Stack": login.stack if login.stack or login.service else "(all)",
-            "Service": login.service,
-            "UpdatedAt": format_ago(login.updated_at_unix_ms),
-        }
-        for login in logins
-    ]
+    rows = CREDENTIALS.rows(logins)
     print_listing(CREDENTIALS, sorted(rows, key=lambda row: (natural_key(row["Registry"]), row["Stack"])), arguments)
     return EXIT_OK
 

@@ -4,34 +4,56 @@ from __future__ import annotations
 
 import argparse
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
-from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    print_listing,
+    truncated_to,
+)
 from orch_cli.output.services import replicas_text
 from orch_cli.output.units import format_time
 from orch_model.status.problem import duration
 from orch_proto.control_pb2 import TaskCounts
 from orch_support.clock import now_unix_ms
 
-_ROUTES: Final = Listing(
+
+class _CountedRoute(NamedTuple):
+    route: orch.ServiceRoute
+    counts: TaskCounts
+
+    def tasks(self) -> str:
+        return "" if self.route.route.redirect else replicas_text(self.route.service, self.counts)
+
+
+_ROUTES: Final = Listing[_CountedRoute](
     columns=(
-        ("Route", "ROUTE"),
-        ("Service", "SERVICE"),
-        ("Target", "TARGET"),
-        ("Tasks", "TASKS"),
-        ("Issuer", "ISSUER"),
-        ("Expires", "EXPIRES"),
-        ("Error", "LAST ERROR"),
+        Column("Route", "ROUTE", lambda each: each.route.name),
+        Column("Service", "SERVICE", lambda each: each.route.service.spec.annotations.name),
+        Column("Target", "TARGET", lambda each: each.route.target),
+        Column("Tasks", "TASKS", _CountedRoute.tasks),
+        Column("Issuer", "ISSUER", lambda each: each.route.issuer),
+        Column("Expires", "EXPIRES", lambda each: _expiry(each.route.certificate.not_after_unix_ms)),
+        Column("Error", "LAST ERROR", lambda each: each.route.certificate.error, shorten=truncated_to(60)),
     ),
     quiet="Route",
-    extra=(("URL", "URL"), ("ExpiresAt", "EXPIRES AT"), ("NextAttemptAt", "NEXT ATTEMPT AT")),
+    extra=(
+        Column("URL", "URL", lambda each: each.route.url),
+        Column("ExpiresAt", "EXPIRES AT", lambda each: format_time(each.route.certificate.not_after_unix_ms)),
+        Column(
+            "NextAttemptAt", "NEXT ATTEMPT AT", lambda each: format_time(each.route.certificate.next_attempt_unix_ms)
+        ),
+    ),
 )
-_ERROR_LENGTH: Final = 60
+
+
 _DAY_MS: Final = 86_400_000
 
 
@@ -41,33 +63,18 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         of_services = [each for each in filters if each.key != "host"]
         routes, counts = await cluster.routes.list(*of_services), await cluster.services.task_counts(*of_services)
-    rows = [
-        _row(each, counts[each.service.id], now_unix_ms()) for each in routes if not hosts or each.route.host in hosts
-    ]
-    if arguments.format == "table" and not arguments.no_trunc:
-        rows = [row | {"Error": truncate(row["Error"], _ERROR_LENGTH)} for row in rows]
+    listed = (_CountedRoute(each, counts[each.service.id]) for each in routes if not hosts or each.route.host in hosts)
+    rows = _ROUTES.rows(listed, no_trunc=arguments.no_trunc or arguments.format != "table")
     print_listing(_ROUTES, rows, arguments)
     return EXIT_OK
 
 
-def _row(route: orch.ServiceRoute, counts: TaskCounts, now_ms: int) -> dict[str, str]:
-    certificate = route.certificate
-    return {
-        "Route": route.name,
-        "URL": route.url,
-        "Service": route.service.spec.annotations.name,
-        "Target": route.target,
-        "Tasks": "" if route.route.redirect else replicas_text(route.service, counts),
-        "Issuer": route.issuer,
-        "Expires": _expiry(certificate.not_after_unix_ms - now_ms) if certificate.not_after_unix_ms else "",
-        "ExpiresAt": format_time(certificate.not_after_unix_ms),
-        "NextAttemptAt": format_time(certificate.next_attempt_unix_ms),
-        "Error": certificate.error,
-    }
-
-
-def _expiry(left_ms: int) -> str:
-    if (days := left_ms // _DAY_MS) > 1:
+def _expiry(not_after_unix_ms: int) -> str:
+    if not not_after_unix_ms:
+        return ""
+    left_ms = not_after_unix_ms - now_unix_ms()
+    days = left_ms // _DAY_MS
+    if days > 1:
         return f"in {days} days"
     return f"in {duration(left_ms)}" if left_ms > 0 else "expired"
 

@@ -12,23 +12,33 @@ from orch_cli.connection import apply_to_references, connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, path_errors
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    natural_key,
+    print_listing,
+)
 from orch_cli.output.units import format_ago
 from orch_model.labels import is_listed
 from orch_model.templates import files
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Config
+from orch_proto.objects_pb2 import Config, Secret
 
 _FILTERS = ("id", "name", "label", "stack")
-SECRETS: Final = Listing(
-    columns=(("ID", "ID"), ("Name", "NAME"), ("Driver", "DRIVER"), ("CreatedAt", "CREATED"), ("UpdatedAt", "UPDATED")),
+_BOTH: Final = Listing[Secret | Config](
+    columns=(
+        Column("ID", "ID", lambda item: item.id),
+        Column("Name", "NAME", lambda item: item.spec.annotations.name),
+        Column("Driver", "DRIVER", lambda _: ""),
+        Column("CreatedAt", "CREATED", lambda item: format_ago(item.meta.created_at_unix_ms)),
+        Column("UpdatedAt", "UPDATED", lambda item: format_ago(item.meta.updated_at_unix_ms)),
+    ),
     quiet="ID",
+    extra=(Column("Digest", "DIGEST", lambda item: item.content_digest if isinstance(item, Config) else ""),),
 )
-CONFIGS: Final = Listing(
-    columns=(("ID", "ID"), ("Name", "NAME"), ("CreatedAt", "CREATED"), ("UpdatedAt", "UPDATED")),
-    quiet="ID",
-    extra=(("Digest", "DIGEST"),),
-)
+SECRETS: Final = Listing(_BOTH.columns, quiet="ID")
+CONFIGS: Final = Listing(_BOTH.select("ID", "Name", "CreatedAt", "UpdatedAt"), quiet="ID", extra=_BOTH.extra)
 
 
 def _objects(cluster: orch.Client, arguments: argparse.Namespace) -> orch.DataObjects[Any]:
@@ -40,17 +50,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, _FILTERS)
     async with connect(arguments) as cluster:
         items = await _objects(cluster, arguments).list(*filters, brief=True)
-    rows = [
-        {
-            "ID": item.id,
-            "Name": item.spec.annotations.name,
-            "Driver": "",
-            "CreatedAt": format_ago(item.meta.created_at_unix_ms),
-            "UpdatedAt": format_ago(item.meta.updated_at_unix_ms),
-            "Digest": item.content_digest if isinstance(item, Config) else "",
-        }
-        for item in filter(is_listed, items)
-    ]
+    rows = _BOTH.rows(filter(is_listed, items))
     listing = SECRETS if arguments.command_group == "secret" else CONFIGS
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)
     return EXIT_OK

@@ -12,7 +12,7 @@ from orch_cli.errors import EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import print_inspected
 from orch_cli.output.listing import add_list_options, print_listing
-from orch_cli.output.teams import TEAMS, UNLIMITED, team_document, team_row, team_text
+from orch_cli.output.teams import TEAMS, UNLIMITED, team_document, team_text
 from orch_compose.syntax.short_forms import parse_port_range
 from orch_model.access.privileges import normalize
 from orch_model.ingress.parsing import parse_host
@@ -139,7 +139,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         summaries = await cluster.teams.list()
-    print_listing(TEAMS, [team_row(summary) for summary in summaries], arguments)
+    print_listing(TEAMS, TEAMS.rows(summaries), arguments)
     return EXIT_OK
 
 

@@ -11,24 +11,19 @@ from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error, note,
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter, add_target_node
 from orch_cli.options.values import parse_pairs
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    labels_text,
+    natural_key,
+    print_listing,
+)
 from orch_cli.output.units import format_size, format_time
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume, PruneFilter
 
 _USERS_SHOWN: Final = 4
-VOLUMES: Final = Listing(
-    columns=(
-        ("Driver", "DRIVER"),
-        ("Name", "VOLUME NAME"),
-        ("Node", "NODE"),
-        ("Size", "SIZE"),
-        ("State", "STATE"),
-        ("Users", "USERS"),
-    ),
-    quiet="Name",
-    extra=(("Mountpoint", "MOUNTPOINT"), ("CreatedAt", "CREATED AT"), ("Labels", "LABELS")),
-)
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
@@ -49,23 +44,32 @@ def _users(volume: LocalVolume) -> str:
     return ", ".join(users[:_USERS_SHOWN]) + more
 
 
+def _size(volume: LocalVolume) -> str:
+    return format_size(volume.size_bytes) if volume.HasField("size_bytes") and not volume.options else "-"
+
+
+VOLUMES: Final = Listing[LocalVolume](
+    columns=(
+        Column("Driver", "DRIVER", lambda volume: volume.driver or "local"),
+        Column("Name", "VOLUME NAME", lambda volume: volume.name),
+        Column("Node", "NODE", lambda volume: volume.node_hostname or volume.node_id),
+        Column("Size", "SIZE", _size),
+        Column("State", "STATE", lambda volume: "unreachable" if volume.is_unseen else copy_state(volume)),
+        Column("Users", "USERS", _users),
+    ),
+    quiet="Name",
+    extra=(
+        Column("Mountpoint", "MOUNTPOINT", lambda volume: volume.mountpoint),
+        Column("CreatedAt", "CREATED AT", lambda volume: format_time(volume.created_at_unix_ms)),
+        Column("Labels", "LABELS", lambda volume: labels_text(volume.labels)),
+    ),
+)
+
+
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         volumes = await cluster.volumes.list(node=arguments.node, sizes=_shows_sizes(arguments))
-    rows = [
-        {
-            "Driver": volume.driver or "local",
-            "Name": volume.name,
-            "Node": volume.node_hostname or volume.node_id,
-            "Size": format_size(volume.size_bytes) if volume.HasField("size_bytes") and not volume.options else "-",
-            "State": "unreachable" if volume.is_unseen else copy_state(volume),
-            "Users": _users(volume),
-            "Mountpoint": volume.mountpoint,
-            "CreatedAt": format_time(volume.created_at_unix_ms),
-            "Labels": ",".join(f"{name}={value}" for name, value in sorted(volume.labels.items())),
-        }
-        for volume in volumes
-    ]
+    rows = VOLUMES.rows(volumes)
     print_listing(VOLUMES, sorted(rows, key=lambda row: (natural_key(row["Name"]), row["Node"])), arguments)
     for volume in volumes:
         if volume.damage:

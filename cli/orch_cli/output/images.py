@@ -2,9 +2,39 @@
 
 from __future__ import annotations
 
-from orch_cli.output.listing import short_id
+from typing import Final, NamedTuple
+
+from orch_cli.output.listing import Column, Listing, short_id
 from orch_cli.output.units import format_ago, format_size, format_time
 from orch_proto.node_pb2 import ImageSummary
+
+
+class _NamedImage(NamedTuple):
+    """An image under one of its names."""
+
+    image: ImageSummary
+    repository: str
+    tag: str
+    digest: str
+
+
+IMAGES: Final = Listing[_NamedImage](
+    columns=(
+        Column("Repository", "REPOSITORY", lambda each: each.repository),
+        Column("Tag", "TAG", lambda each: each.tag or "latest"),
+        Column("ID", "IMAGE ID", lambda each: each.image.id, shorten=short_id),
+        Column("CreatedSince", "CREATED", lambda each: format_ago(each.image.created_at_unix_ms)),
+        Column("Size", "SIZE", lambda each: format_size(each.image.size_bytes)),
+        Column("Node", "NODE", lambda each: each.image.node_hostname or each.image.node_id),
+    ),
+    quiet="ID",
+    extra=(
+        Column("CreatedAt", "CREATED AT", lambda each: format_time(each.image.created_at_unix_ms)),
+        Column("SharedSize", "SHARED SIZE", lambda each: format_size(each.image.size_bytes - each.image.unique_bytes)),
+        Column("UniqueSize", "UNIQUE SIZE", lambda each: format_size(each.image.unique_bytes)),
+        Column("Digest", "DIGEST", lambda each: each.digest),
+    ),
+)
 
 
 def split_tag(reference: str) -> tuple[str, str]:
@@ -15,26 +45,18 @@ def split_tag(reference: str) -> tuple[str, str]:
 
 def image_rows(image: ImageSummary, *, no_trunc: bool) -> list[dict[str, str]]:
     """Returns one row per name of the image, or a single row if it has no name."""
-    rows = []
-    tagged = [reference for reference in image.references if "@" not in reference]
-    repositories = {reference.rpartition(":")[0] for reference in tagged}
-    digests = dict(reference.partition("@")[::2] for reference in reversed(image.references) if "@" in reference)
+    tagged = []
+    digests: dict[str, str] = {}
+    for reference in image.references:
+        repository, at, digest = reference.partition("@")
+        if at:
+            digests.setdefault(repository, digest)
+        else:
+            tagged.append(reference)
     # A digest reference gets a row only if its repository has no tag.
-    by_digest = digests.keys() - repositories
-    for reference in [*tagged, *(f"{name}:<none>" for name in sorted(by_digest))] or ["<none>:<none>"]:
-        name, tag = split_tag(reference)
-        rows.append(
-            {
-                "Repository": name,
-                "Tag": tag or "latest",
-                "ID": short_id(image.id, full=no_trunc),
-                "CreatedSince": format_ago(image.created_at_unix_ms),
-                "CreatedAt": format_time(image.created_at_unix_ms),
-                "Size": format_size(image.size_bytes),
-                "SharedSize": format_size(image.size_bytes - image.unique_bytes),
-                "UniqueSize": format_size(image.unique_bytes),
-                "Digest": digests.get(name, "<none>"),
-                "Node": image.node_hostname or image.node_id,
-            }
-        )
-    return rows
+    untagged = digests.keys() - {reference.rpartition(":")[0] for reference in tagged}
+    names = [split_tag(reference) for reference in tagged] + [(name, "<none>") for name in sorted(untagged)]
+    if not names:
+        names = [("<none>", "<none>")]
+    named = (_NamedImage(image, name, tag, digests.get(name, "<none>")) for name, tag in names)
+    return IMAGES.rows(named, no_trunc=no_trunc)

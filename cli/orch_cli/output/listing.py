@@ -5,28 +5,65 @@ from __future__ import annotations
 import argparse
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import NamedTuple, TextIO
+from typing import Generic, TextIO, TypeVar
 
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.template import Template
 from orch_support.text import is_decimal
 
+T = TypeVar("T")
 
-class Listing(NamedTuple):
+
+@dataclass(frozen=True, slots=True)
+class Column(Generic[T]):
+    """One column in a list of items."""
+
+    #: Its name in templates and JSON.
+    field: str
+    header: str
+    value: Callable[[T], str]
+    #: Applied to the value, except with ``--no-trunc``.
+    shorten: Callable[[str], str] = str
+
+
+@dataclass(frozen=True)
+class Listing(Generic[T]):
     """The columns of a list command."""
 
-    #: The field and header of each column in the default table.
-    columns: tuple[tuple[str, str], ...]
+    #: The columns of the default table.
+    columns: tuple[Column[T], ...]
     #: The field that ``--quiet`` prints.
     quiet: str
-    #: Additional fields and headers, available to ``--format``.
-    extra: tuple[tuple[str, str], ...] = ()
+    #: Additional columns, available to ``--format``.
+    extra: tuple[Column[T], ...] = ()
 
     def headers(self) -> dict[str, str]:
         """Returns the header of each field."""
-        return dict((*self.columns, *self.extra))
+        return {column.field: column.header for column in self.columns + self.extra}
+
+    def row(self, item: T, *, no_trunc: bool = False) -> dict[str, str]:
+        """Returns the value of each field."""
+        row = {}
+        for column in self.columns + self.extra:
+            value = column.value(item)
+            row[column.field] = value if no_trunc else column.shorten(value)
+        return row
+
+    def rows(self, items: Iterable[T], *, no_trunc: bool = False) -> list[dict[str, str]]:
+        """Returns the `row` of each item."""
+        return [self.row(item, no_trunc=no_trunc) for item in items]
+
+    def select(self, *fields: str) -> tuple[Column[T], ...]:
+        """Returns some of the columns, for another view of the same rows."""
+        by_field = {column.field: column for column in self.columns + self.extra}
+        return tuple(by_field[field] for field in fields)
+
+    def also_showing(self, field: str) -> Listing[T]:
+        """Returns a listing whose default table ends with one of the `extra` columns."""
+        return replace(self, columns=self.columns + self.select(field))
 
 
 def add_list_options(parser: argparse.ArgumentParser, *, no_trunc: bool = False, filters: bool = False) -> None:
@@ -49,7 +86,7 @@ def add_list_options(parser: argparse.ArgumentParser, *, no_trunc: bool = False,
 
 
 def print_listing(
-    listing: Listing, rows: Sequence[Mapping[str, str]], arguments: argparse.Namespace, stream: TextIO | None = None
+    listing: Listing[T], rows: Sequence[Mapping[str, str]], arguments: argparse.Namespace, stream: TextIO | None = None
 ) -> None:
     """Prints the rows. If there are none, a table still has its header.
 
@@ -60,7 +97,7 @@ def print_listing(
     if getattr(arguments, "quiet", False):
         lines = [escape_line(row[listing.quiet]) for row in rows]
     elif style == "table":
-        columns = dict(listing.columns)
+        columns = {column.field: column.header for column in listing.columns}
         lines = table_lines([*columns.values()], [[row[field] for field in columns] for row in rows])
     elif style == "json":
         fields = sorted(headers)
@@ -108,3 +145,18 @@ def short_id(identifier: str, *, full: bool = False) -> str:
 def truncate(text: str, length: int) -> str:
     """Truncates text to ``length`` characters, ending it with an ellipsis."""
     return text if len(text) <= length else text[: length - 1] + "…"
+
+
+def truncated_to(length: int) -> Callable[[str], str]:
+    """Returns a `Column.shorten` that truncates."""
+    return lambda text: truncate(text, length)
+
+
+def flag_text(value: object) -> str:
+    """Returns ``true`` or ``false``."""
+    return "true" if value else "false"
+
+
+def labels_text(labels: Mapping[str, str]) -> str:
+    """Formats labels as ``a=1,b=2``."""
+    return ",".join(f"{name}={value}" for name, value in sorted(labels.items()))

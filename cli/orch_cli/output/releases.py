@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from itertools import pairwise
+from typing import Final, NamedTuple
 
 import orch
-from orch_cli.output.listing import Listing, truncate
+from orch_cli.output.listing import Column, Listing, truncated_to
 from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
 from orch_proto.objects_pb2 import (
@@ -16,40 +17,42 @@ from orch_proto.objects_pb2 import (
     StackVersion,
 )
 
-HISTORY: Final = Listing(
+
+class _Release(NamedTuple):
+    version: StackVersion
+    previous: StackVersion
+
+
+def _outcome(release: _Release) -> str:
+    outcome = release.version.outcome
+    if outcome == RELEASE_OUTCOME_MONITORED:
+        outcome = RELEASE_OUTCOME_IN_PROGRESS
+    return enum_word(ReleaseOutcome, outcome).replace("_", " ")
+
+
+def _changed_images_first(release: _Release) -> str:
+    unchanged = set(_images(release.previous))
+    return ", ".join(sorted(_images(release.version), key=lambda image: image in unchanged))
+
+
+HISTORY: Final = Listing[_Release](
     columns=(
-        ("Version", "VERSION"),
-        ("Deployed", "DEPLOYED"),
-        ("Author", "AUTHOR"),
-        ("Outcome", "OUTCOME"),
-        ("Images", "IMAGES"),
-        ("Message", "MESSAGE"),
+        Column("Version", "VERSION", lambda each: str(each.version.number)),
+        Column("Deployed", "DEPLOYED", lambda each: format_ago(each.version.deployed_at_unix_ms)),
+        Column("Author", "AUTHOR", lambda each: each.version.author),
+        Column("Outcome", "OUTCOME", _outcome),
+        Column("Images", "IMAGES", _changed_images_first, shorten=truncated_to(80)),
+        Column("Message", "MESSAGE", lambda each: each.version.message),
     ),
     quiet="Version",
-    extra=(("Services", "SERVICES"),),
+    extra=(Column("Services", "SERVICES", lambda each: str(len(each.version.spec.services))),),
 )
-_IMAGES_LENGTH: Final = 80
 
 
 def history_rows(versions: Sequence[StackVersion], *, in_full: bool) -> list[dict[str, str]]:
-    """Returns a row for each version, given the newest first. The images that a version has changed come first."""
-    rows = []
-    for version, before in zip(versions, [*versions[1:], StackVersion()], strict=True):
-        known = set(_images(before))
-        images = ", ".join(sorted(_images(version), key=known.__contains__))
-        outcome = RELEASE_OUTCOME_IN_PROGRESS if version.outcome == RELEASE_OUTCOME_MONITORED else version.outcome
-        rows.append(
-            {
-                "Version": str(version.number),
-                "Deployed": format_ago(version.deployed_at_unix_ms),
-                "Author": version.author,
-                "Outcome": enum_word(ReleaseOutcome, outcome).replace("_", " "),
-                "Images": images if in_full else truncate(images, _IMAGES_LENGTH),
-                "Message": version.message,
-                "Services": str(len(version.spec.services)),
-            }
-        )
-    return rows
+    """Returns a row for each version, given the newest first."""
+    releases = (_Release(version, previous) for version, previous in pairwise([*versions, StackVersion()]))
+    return HISTORY.rows(releases, no_trunc=in_full)
 
 
 def _images(version: StackVersion) -> list[str]:

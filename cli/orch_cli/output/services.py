@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_cli.errors import note
-from orch_cli.output.listing import Listing, natural_key, short_id
+from orch_cli.output.listing import Column, Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
 from orch_model.job_runs import describe_schedule, is_between_runs
 from orch_model.services.canary import has_canary
@@ -17,17 +17,26 @@ from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, UPDATE_STATE_ROLLBACK_PAUSED
 
-SERVICES: Final = Listing(
+
+class _CountedService(NamedTuple):
+    service: Service
+    counts: TaskCounts
+
+
+SERVICES: Final = Listing[_CountedService](
     columns=(
-        ("ID", "ID"),
-        ("Name", "NAME"),
-        ("Mode", "MODE"),
-        ("Replicas", "REPLICAS"),
-        ("Image", "IMAGE"),
-        ("Ports", "PORTS"),
+        Column("ID", "ID", lambda each: each.service.id, shorten=short_id),
+        Column("Name", "NAME", lambda each: each.service.spec.annotations.name),
+        Column("Mode", "MODE", lambda each: mode_name(each.service)),
+        Column("Replicas", "REPLICAS", lambda each: replicas_text(each.service, each.counts)),
+        Column("Image", "IMAGE", lambda each: each.service.spec.task.container.image.partition("@")[0]),
+        Column(
+            "Ports", "PORTS", lambda each: format_ports(each.service.endpoint.ports or each.service.spec.endpoint.ports)
+        ),
     ),
     quiet="ID",
 )
+
 SERVICE_FILTERS: Final = ("id", "name", "label", "mode", "stack")
 _PAUSES: Final = {UPDATE_STATE_PAUSED: "update paused", UPDATE_STATE_ROLLBACK_PAUSED: "rollback paused"}
 
@@ -68,17 +77,8 @@ def service_rows(
     services: Iterable[Service], counts: Mapping[str, TaskCounts], *, no_trunc: bool = False
 ) -> list[dict[str, str]]:
     """Returns a row for each service, sorted by name."""
-    return [
-        {
-            "ID": short_id(service.id, full=no_trunc),
-            "Name": service.spec.annotations.name,
-            "Mode": mode_name(service),
-            "Replicas": replicas_text(service, counts[service.id]),
-            "Image": service.spec.task.container.image.partition("@")[0],
-            "Ports": format_ports(service.endpoint.ports or service.spec.endpoint.ports),
-        }
-        for service in sorted(services, key=lambda item: natural_key(item.spec.annotations.name))
-    ]
+    ordered = sorted(services, key=lambda service: natural_key(service.spec.annotations.name))
+    return SERVICES.rows((_CountedService(service, counts[service.id]) for service in ordered), no_trunc=no_trunc)
 
 
 def note_idle(services: Iterable[Service]) -> None:

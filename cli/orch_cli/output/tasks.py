@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id, truncate
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    natural_key,
+    print_listing,
+    short_id,
+    truncate,
+)
 from orch_cli.output.units import format_ago
 from orch_docker.container_state import container_state
 from orch_model.enums import enum_word
@@ -21,19 +29,48 @@ from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, TaskState
 from orch_support.clock import now_unix_ms
 from orch_support.text import format_duration
 
-TASKS: Final = Listing(
+
+class _ListedTask(NamedTuple):
+    """A task, with what depends on the other objects and the options of the list."""
+
+    task: Task
+    node: Node | None
+    node_name: str
+    error: str
+    #: Whether a newer task of its slot is listed above it.
+    is_older: bool
+    is_canary: bool
+    now_ms: int
+
+    def name(self) -> str:
+        return f" \\_ {slot_name(self.task)}" if self.is_older else slot_name(self.task)
+
+    def desired_state(self) -> str:
+        state = state_name(self.task.desired_state).capitalize()
+        return f"{state} (canary)" if self.is_canary else state
+
+    def host_ports(self) -> str:
+        return ", ".join(
+            f"{port.host_ip or '*'}:{port.published_port}->{port.target_port}/{protocol_name(port.protocol)}"
+            for port in self.task.status.ports
+            if port.mode == PUBLISH_MODE_HOST
+        )
+
+
+TASKS: Final = Listing[_ListedTask](
     columns=(
-        ("ID", "ID"),
-        ("Name", "NAME"),
-        ("Image", "IMAGE"),
-        ("Node", "NODE"),
-        ("DesiredState", "DESIRED STATE"),
-        ("CurrentState", "CURRENT STATE"),
-        ("Error", "ERROR"),
-        ("Ports", "PORTS"),
+        Column("ID", "ID", lambda each: each.task.id, shorten=short_id),
+        Column("Name", "NAME", _ListedTask.name),
+        Column("Image", "IMAGE", lambda each: each.task.spec.container.image),
+        Column("Node", "NODE", lambda each: each.node_name),
+        Column("DesiredState", "DESIRED STATE", _ListedTask.desired_state),
+        Column("CurrentState", "CURRENT STATE", lambda each: current_state(each.task, each.node, each.now_ms)),
+        Column("Error", "ERROR", lambda each: f'"{each.error}"' if each.error else ""),
+        Column("Ports", "PORTS", _ListedTask.host_ports),
     ),
     quiet="ID",
 )
+
 ERROR_LENGTH: Final = 60  # Docker truncates at 30, which hides most reasons
 TASK_FILTERS: Final = ("id", "name", "node", "desired-state", "service", "label")
 
@@ -139,24 +176,16 @@ def task_rows(
         node = nodes.get(task.node_id)
         node_name = node.description.hostname if node is not None and resolve else ""
         error = task_reason(task, node, now_ms) or _restart_reason(task, failures)
-        shown = error if no_trunc else truncate(error, ERROR_LENGTH)
-        mark = " (canary)" if task.service_id in by_id and is_canary(task, by_id[task.service_id]) else ""
-        rows.append(
-            {
-                "ID": short_id(task.id, full=no_trunc),
-                "Name": f" \\_ {name}" if name == previous else name,
-                "Image": task.spec.container.image,
-                "Node": node_name or short_id(task.node_id, full=no_trunc or resolve),
-                "DesiredState": state_name(task.desired_state).capitalize() + mark,
-                "CurrentState": current_state(task, node, now_ms),
-                "Error": f'"{shown}"' if shown else "",
-                "Ports": ", ".join(
-                    f"{port.host_ip or '*'}:{port.published_port}->{port.target_port}/{protocol_name(port.protocol)}"
-                    for port in task.status.ports
-                    if port.mode == PUBLISH_MODE_HOST
-                ),
-            }
+        listed = _ListedTask(
+            task,
+            node,
+            node_name=node_name or short_id(task.node_id, full=no_trunc or resolve),
+            error=error if no_trunc else truncate(error, ERROR_LENGTH),
+            is_older=name == previous,
+            is_canary=task.service_id in by_id and is_canary(task, by_id[task.service_id]),
+            now_ms=now_ms,
         )
+        rows.append(TASKS.row(listed, no_trunc=no_trunc))
         previous = name
     return rows
 
@@ -207,15 +236,15 @@ def print_tasks(
     rows = task_rows(
         tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve, earlier=earlier, services=services
     )
-    faulted = [
-        dict.fromkeys((key for key, _ in TASKS.columns), "")
-        | {
-            "Name": service.spec.annotations.name,
-            "Image": service.spec.task.container.image,
-            "CurrentState": "Faulted",
-            "Error": f'"{service.fault}"',
-        }
-        for service in services
-        if service.fault and not arguments.quiet
-    ]
+    faulted = [] if arguments.quiet else [_fault_row(service) for service in services if service.fault]
     print_listing(TASKS, faulted + rows, arguments)
+
+
+def _fault_row(service: Service) -> dict[str, str]:
+    return {
+        **dict.fromkeys(TASKS.headers(), ""),
+        "Name": service.spec.annotations.name,
+        "Image": service.spec.task.container.image,
+        "CurrentState": "Faulted",
+        "Error": f'"{service.fault}"',
+    }

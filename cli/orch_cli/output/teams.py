@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from orch_cli.output.listing import Listing
+from orch_cli.output.listing import Column, Listing
 from orch_cli.output.units import format_memory
 from orch_model.access.allowance import allows_privilege, directories_of, format_ports
 from orch_model.access.privileges import BIND, BIND_READ_ONLY, DOCKER_API, bind_privilege
@@ -18,10 +18,7 @@ from orch_proto.control_pb2 import TeamSummary
 from orch_proto.specs_pb2 import Team
 
 UNLIMITED: Final = "unlimited"
-TEAMS: Final = Listing(
-    columns=(("Name", "NAME"), ("Members", "MEMBERS"), ("Stacks", "STACKS"), ("Tasks", "TASKS"), ("Memory", "MEMORY")),
-    quiet="Name",
-)
+
 _WIDTH: Final = 80
 _MARGIN: Final = 15
 _MAY: Final = (
@@ -33,17 +30,26 @@ _MAY_NOT: Final = (
 )
 
 
-def team_row(summary: TeamSummary) -> dict[str, str]:
-    """Returns a row of `TEAMS`."""
-    team = summary.team
-    most_memory = format_memory(team.memory_bytes) if team.HasField("memory_bytes") else UNLIMITED
-    return {
-        "Name": team.name,
-        "Members": ", ".join(summary.members),
-        "Stacks": ", ".join(summary.stacks),
-        "Tasks": f"{summary.tasks} of {team.tasks if team.HasField('tasks') else UNLIMITED}",
-        "Memory": f"{format_memory(summary.memory_bytes)} of {most_memory}",
-    }
+def _task_usage(summary: TeamSummary) -> str:
+    limit = summary.team.tasks if summary.team.HasField("tasks") else UNLIMITED
+    return f"{summary.tasks} of {limit}"
+
+
+def _memory_usage(summary: TeamSummary) -> str:
+    limit = format_memory(summary.team.memory_bytes) if summary.team.HasField("memory_bytes") else UNLIMITED
+    return f"{format_memory(summary.memory_bytes)} of {limit}"
+
+
+TEAMS: Final = Listing[TeamSummary](
+    columns=(
+        Column("Name", "NAME", lambda summary: summary.team.name),
+        Column("Members", "MEMBERS", lambda summary: ", ".join(summary.members)),
+        Column("Stacks", "STACKS", lambda summary: ", ".join(summary.stacks)),
+        Column("Tasks", "TASKS", _task_usage),
+        Column("Memory", "MEMORY", _memory_usage),
+    ),
+    quiet="Name",
+)
 
 
 def team_document(summary: TeamSummary) -> dict[str, Any]:
@@ -83,7 +89,7 @@ def team_text(summary: TeamSummary) -> str:
 
 
 def _facts(summary: TeamSummary) -> Iterator[tuple[str, str]]:
-    team, row = summary.team, team_row(summary)
+    team, row = summary.team, TEAMS.row(summary)
     yield "Team", team.name
     yield "Members", row["Members"] or "none, or hidden because you are not an administrator"
     yield "Stacks", row["Stacks"]

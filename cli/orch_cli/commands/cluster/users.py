@@ -12,21 +12,29 @@ from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import check_destination, write_context
-from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    print_listing,
+)
 from orch_cli.output.units import format_time
 from orch_model.nodes import manager_addresses
+from orch_proto.objects_pb2 import User
 from orch_rpc.addresses import parse_address
 from orch_rpc.certificates import new_key, new_request
 from orch_support.units import parse_duration_ms
 
-_USERS: Final = Listing(
+_USERS: Final = Listing[User](
     columns=(
-        ("Name", "NAME"),
-        ("Role", "ROLE"),
-        ("Team", "TEAM"),
-        ("Certificates", "CERTIFICATES"),
-        ("Expires", "EXPIRES"),
-        ("AddedBy", "ADDED BY"),
+        Column("Name", "NAME", lambda user: user.name),
+        Column("Role", "ROLE", lambda user: user.role),
+        Column("Team", "TEAM", lambda user: user.team),
+        Column("Certificates", "CERTIFICATES", lambda user: str(len(user.certificates))),
+        Column(
+            "Expires", "EXPIRES", lambda user: format_time(max(each.not_after_unix_ms for each in user.certificates))
+        ),
+        Column("AddedBy", "ADDED BY", lambda user: user.added_by),
     ),
     quiet="Name",
 )
@@ -93,18 +101,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         users = await cluster.cluster.users()
-    rows = [
-        {
-            "Name": user.name,
-            "Role": user.role,
-            "Team": user.team,
-            "Certificates": str(len(user.certificates)),
-            "Expires": format_time(max(each.not_after_unix_ms for each in user.certificates)),
-            "AddedBy": user.added_by,
-        }
-        for user in users
-    ]
-    print_listing(_USERS, rows, arguments)
+    print_listing(_USERS, _USERS.rows(users), arguments)
     return EXIT_OK
 
 

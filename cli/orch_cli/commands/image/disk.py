@@ -4,43 +4,51 @@ from __future__ import annotations
 
 import argparse
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter
-from orch_cli.output.images import image_rows
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.images import IMAGES, image_rows
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    natural_key,
+    print_listing,
+)
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size
-from orch_proto.node_pb2 import ImagePruneResult
+from orch_proto.node_pb2 import DiskUsage, ImagePruneResult
 from orch_proto.objects_pb2 import NodeState
 
-USAGES: Final = Listing(
+
+class _NodeUsage(NamedTuple):
+    node: str
+    usage: DiskUsage
+
+
+def _reclaimable(usage: DiskUsage) -> str:
+    share = f" ({100 * usage.reclaimable_bytes // usage.size_bytes}%)" if usage.size_bytes else ""
+    return format_size(usage.reclaimable_bytes) + share
+
+
+USAGES: Final = Listing[_NodeUsage](
     columns=(
-        ("Node", "NODE"),
-        ("Type", "TYPE"),
-        ("Total", "TOTAL"),
-        ("Active", "ACTIVE"),
-        ("Size", "SIZE"),
-        ("Reclaimable", "RECLAIMABLE"),
+        Column("Node", "NODE", lambda each: each.node),
+        Column("Type", "TYPE", lambda each: each.usage.kind),
+        Column("Total", "TOTAL", lambda each: str(each.usage.total)),
+        Column("Active", "ACTIVE", lambda each: str(each.usage.active)),
+        Column("Size", "SIZE", lambda each: format_size(each.usage.size_bytes)),
+        Column("Reclaimable", "RECLAIMABLE", lambda each: _reclaimable(each.usage)),
     ),
     quiet="Size",
 )
 
 
 IMAGE_USAGES: Final = Listing(
-    columns=(
-        ("Node", "NODE"),
-        ("Repository", "REPOSITORY"),
-        ("Tag", "TAG"),
-        ("ID", "IMAGE ID"),
-        ("Size", "SIZE"),
-        ("SharedSize", "SHARED SIZE"),
-        ("UniqueSize", "UNIQUE SIZE"),
-    ),
-    quiet="ID",
+    IMAGES.select("Node", "Repository", "Tag", "ID", "Size", "SharedSize", "UniqueSize"), quiet="ID"
 )
 
 
@@ -61,18 +69,7 @@ async def _run_df(arguments: argparse.Namespace) -> int:
         nodes = await cluster.images.disk_usage(node=arguments.node)
     rows = []
     for node in sorted(nodes, key=lambda each: natural_key(each.hostname)):
-        for usage in node.value.usages:
-            share = f" ({100 * usage.reclaimable_bytes // usage.size_bytes}%)" if usage.size_bytes else ""
-            rows.append(
-                {
-                    "Node": node.hostname or node.node_id,
-                    "Type": usage.kind,
-                    "Total": str(usage.total),
-                    "Active": str(usage.active),
-                    "Size": format_size(usage.size_bytes),
-                    "Reclaimable": format_size(usage.reclaimable_bytes) + share,
-                }
-            )
+        rows += USAGES.rows(_NodeUsage(node.hostname or node.node_id, usage) for usage in node.value.usages)
     print_listing(USAGES, rows, arguments)
     return EXIT_OK
 

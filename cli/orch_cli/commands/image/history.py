@@ -10,16 +10,26 @@ from typing import Any, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    print_listing,
+    truncated_to,
+)
 from orch_cli.output.units import format_ago, format_size, format_time
 from orch_docker.images import history_documents
 
-_HISTORY_COLUMNS: Final = Listing(
-    columns=(("CreatedSince", "CREATED"), ("CreatedBy", "CREATED BY"), ("Size", "SIZE"), ("Comment", "COMMENT")),
+_HISTORY_COLUMNS: Final = Listing[Mapping[str, Any]](
+    columns=(
+        Column("CreatedSince", "CREATED", lambda step: format_ago(step["Created"] * 1000)),
+        Column("CreatedBy", "CREATED BY", lambda step: " ".join(step["CreatedBy"].split()), shorten=truncated_to(60)),
+        Column("Size", "SIZE", lambda step: format_size(step["Size"])),
+        Column("Comment", "COMMENT", lambda step: step["Comment"]),
+    ),
     quiet="CreatedBy",
-    extra=(("CreatedAt", "CREATED AT"),),
+    extra=(Column("CreatedAt", "CREATED AT", lambda step: format_time(step["Created"] * 1000)),),
 )
-_CREATED_BY_CHARACTERS: Final = 60
 
 
 def _configure_history(parser: argparse.ArgumentParser) -> None:
@@ -38,20 +48,7 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 
 def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_trunc: bool) -> list[dict[str, str]]:
     """Returns a row per history entry, newest first. Layers without an entry are shown as ``<missing>``."""
-    rows = []
-    for step in history_documents(config, layer_bytes):
-        created_ms = step["Created"] * 1000
-        created_by = " ".join(step["CreatedBy"].split())
-        rows.append(
-            {
-                "CreatedSince": format_ago(created_ms),
-                "CreatedAt": format_time(created_ms),
-                "CreatedBy": created_by if no_trunc else truncate(created_by, _CREATED_BY_CHARACTERS),
-                "Size": format_size(step["Size"]),
-                "Comment": step["Comment"],
-            }
-        )
-    return rows
+    return _HISTORY_COLUMNS.rows(history_documents(config, layer_bytes), no_trunc=no_trunc)
 
 
 HISTORY: Final = CommandHandler(_configure_history, _run_history)

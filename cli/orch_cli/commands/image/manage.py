@@ -9,28 +9,9 @@ from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter
-from orch_cli.output.images import image_rows, split_tag
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.images import IMAGES, image_rows, split_tag
+from orch_cli.output.listing import add_list_options, natural_key, print_listing
 from orch_model.images.references import image_reference_problem
-
-IMAGES: Final = Listing(
-    columns=(
-        ("Repository", "REPOSITORY"),
-        ("Tag", "TAG"),
-        ("ID", "IMAGE ID"),
-        ("CreatedSince", "CREATED"),
-        ("Size", "SIZE"),
-        ("Node", "NODE"),
-    ),
-    quiet="ID",
-    extra=(
-        ("CreatedAt", "CREATED AT"),
-        ("SharedSize", "SHARED SIZE"),
-        ("UniqueSize", "UNIQUE SIZE"),
-        ("Digest", "DIGEST"),
-    ),
-)
-
 
 # ---- ls ----------------------------------------------------------------------------------------------
 

@@ -10,7 +10,13 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, note, print_error
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    natural_key,
+    print_listing,
+)
 from orch_cli.output.plan import change_lines
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
@@ -18,17 +24,19 @@ from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_proto.objects_pb2 import Stack
 
-_TEAM: Final = ("Team", "TEAM")
-STACKS: Final = Listing(
-    columns=(("Name", "NAME"), ("Services", "SERVICES")),
+STACKS: Final = Listing[Stack](
+    columns=(
+        Column("Name", "NAME", lambda stack: stack.annotations.name),
+        Column("Services", "SERVICES", lambda stack: str(len(stack.current.spec.services))),
+    ),
     quiet="Name",
     extra=(
-        ("ID", "ID"),
-        ("Version", "VERSION"),
-        ("Updated", "UPDATED"),
-        ("Author", "AUTHOR"),
-        ("State", "STATE"),
-        _TEAM,
+        Column("ID", "ID", lambda stack: stack.id),
+        Column("Version", "VERSION", lambda stack: str(stack.current.number)),
+        Column("Updated", "UPDATED", lambda stack: format_ago(stack.current.deployed_at_unix_ms)),
+        Column("Author", "AUTHOR", lambda stack: stack.current.author),
+        Column("State", "STATE", lambda stack: "removing" if stack.pending_delete else ""),
+        Column("Team", "TEAM", lambda stack: stack.team),
     ),
 )
 
@@ -39,22 +47,9 @@ STACKS: Final = Listing(
 async def _run_ls(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         stacks = await cluster.stacks.list()
-    rows = [
-        {
-            "ID": stack.id,
-            "Name": stack.annotations.name,
-            "Services": str(len(stack.current.spec.services)),
-            "Team": stack.team,
-            "Version": str(stack.current.number),
-            "Updated": format_ago(stack.current.deployed_at_unix_ms),
-            "Author": stack.current.author,
-            "State": "removing" if stack.pending_delete else "",
-        }
-        for stack in stacks
-    ]
-    rows.sort(key=lambda row: natural_key(row["Name"]))
-    columns = (*STACKS.columns, _TEAM) if any(stack.team for stack in stacks) else STACKS.columns
-    print_listing(STACKS._replace(columns=columns), rows, arguments)
+    rows = sorted(STACKS.rows(stacks), key=lambda row: natural_key(row["Name"]))
+    listing = STACKS.also_showing("Team") if any(stack.team for stack in stacks) else STACKS
+    print_listing(listing, rows, arguments)
     return EXIT_OK
 
 

@@ -8,25 +8,36 @@ from typing import Final
 
 from orch_cli.connection import apply_to_references, connect
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    print_listing,
+    truncated_to,
+)
 from orch_cli.output.units import format_ago, format_memory
 from orch_proto.node_pb2 import ContainerProcess
 
-PROCESSES: Final = Listing(
+
+def _cpu_time(process: ContainerProcess) -> str:
+    seconds = process.cpu_time_ms // 1000
+    return f"{seconds // 3600:02d}:{seconds // 60 % 60:02d}:{seconds % 60:02d}"
+
+
+PROCESSES: Final = Listing[ContainerProcess](
     columns=(
-        ("User", "USER"),
-        ("PID", "PID"),
-        ("PPID", "PPID"),
-        ("NodePID", "NODE PID"),
-        ("Started", "STARTED"),
-        ("TTY", "TTY"),
-        ("Time", "TIME"),
-        ("Memory", "MEMORY"),
-        ("Command", "COMMAND"),
+        Column("User", "USER", lambda process: process.user),
+        Column("PID", "PID", lambda process: str(process.pid)),
+        Column("PPID", "PPID", lambda process: str(process.parent_pid)),
+        Column("NodePID", "NODE PID", lambda process: str(process.node_pid)),
+        Column("Started", "STARTED", lambda process: format_ago(process.started_at_unix_ms)),
+        Column("TTY", "TTY", lambda process: process.terminal or "?"),
+        Column("Time", "TIME", _cpu_time),
+        Column("Memory", "MEMORY", lambda process: format_memory(process.resident_bytes)),
+        Column("Command", "COMMAND", lambda process: process.command, shorten=truncated_to(80)),
     ),
     quiet="PID",
 )
-_COMMAND_LENGTH = 80
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
@@ -54,25 +65,8 @@ def _configure_top(parser: argparse.ArgumentParser) -> None:
 async def _run_top(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         processes = await cluster.tasks.top(arguments.target)
-    rows = [process_row(process, no_trunc=arguments.no_trunc) for process in processes]
-    print_listing(PROCESSES, rows, arguments)
+    print_listing(PROCESSES, PROCESSES.rows(processes, no_trunc=arguments.no_trunc), arguments)
     return 0
-
-
-def process_row(process: ContainerProcess, *, no_trunc: bool = False) -> dict[str, str]:
-    """Returns the table row of a process."""
-    seconds = process.cpu_time_ms // 1000
-    return {
-        "User": process.user,
-        "PID": str(process.pid),
-        "PPID": str(process.parent_pid),
-        "NodePID": str(process.node_pid),
-        "Started": format_ago(process.started_at_unix_ms),
-        "TTY": process.terminal or "?",
-        "Time": f"{seconds // 3600:02d}:{seconds // 60 % 60:02d}:{seconds % 60:02d}",
-        "Memory": format_memory(process.resident_bytes),
-        "Command": process.command if no_trunc else truncate(process.command, _COMMAND_LENGTH),
-    }
 
 
 PAUSE: Final = CommandHandler(_configure, partial(apply_to_references, lambda cluster, task: cluster.tasks.pause(task)))

@@ -6,15 +6,22 @@ import argparse
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import aclosing
-from typing import Final
+from typing import Final, NamedTuple
 
-from orch import Client
+from orch import Client, UsageCurve
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import write_control
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
+from orch_cli.output.listing import (
+    Column,
+    Listing,
+    add_list_options,
+    natural_key,
+    print_listing,
+    short_id,
+)
 from orch_cli.output.units import format_ago, format_memory, format_size
 from orch_model.name_resolution import Names, best_matches
 from orch_model.templates.placeholders import container_id, slot_name
@@ -23,30 +30,79 @@ from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.clock import now_unix_ms
 
-_COLUMNS: Final = Listing(
+
+class _Sample(NamedTuple):
+    """The last two readings of a running task."""
+
+    task: Task
+    node: Node | None
+    before: TaskStats | None
+    now: TaskStats
+
+    def memory_limit_bytes(self) -> int:
+        node_bytes = self.node.description.resources.memory_bytes if self.node else 0
+        return self.now.memory_limit_bytes or node_bytes
+
+    def memory_usage(self) -> str:
+        limit = self.memory_limit_bytes()
+        return f"{format_memory(self.now.memory_usage_bytes)} / {format_memory(limit) if limit else '-'}"
+
+    def memory_percent(self) -> str:
+        limit = self.memory_limit_bytes()
+        return f"{self.now.memory_usage_bytes / limit * 100:.2f}%" if limit else "-"
+
+
+class _PastUsage(NamedTuple):
+    """A task's usage over a period. The curve has a single step."""
+
+    task: Task
+    node: Node | None
+    curve: UsageCurve
+
+    def peak_memory(self) -> str:
+        peak = self.curve.memory[0]
+        return format_memory(int(peak)) if peak else "-"
+
+    def ended(self) -> str:
+        return "" if self.task.status.state == TASK_STATE_RUNNING else format_ago(self.curve.about.until_unix_ms)
+
+
+def _sizes(in_bytes: int, out_bytes: int) -> str:
+    return f"{format_size(in_bytes)} / {format_size(out_bytes)}"
+
+
+_COLUMNS: Final = Listing[_Sample](
     columns=(
-        ("ID", "ID"),
-        ("Name", "NAME"),
-        ("Node", "NODE"),
-        ("CPUPerc", "CPU %"),
-        ("MemUsage", "MEM USAGE / LIMIT"),
-        ("MemPerc", "MEM %"),
-        ("NetIO", "NET I/O"),
-        ("BlockIO", "BLOCK I/O"),
-        ("PIDs", "PIDS"),
+        Column("ID", "ID", lambda each: each.task.id, shorten=short_id),
+        Column("Name", "NAME", lambda each: slot_name(each.task)),
+        Column(
+            "Node", "NODE", lambda each: each.node.description.hostname if each.node else short_id(each.task.node_id)
+        ),
+        Column("CPUPerc", "CPU %", lambda each: cpu_percent(each.before, each.now)),
+        Column("MemUsage", "MEM USAGE / LIMIT", _Sample.memory_usage),
+        Column("MemPerc", "MEM %", _Sample.memory_percent),
+        Column(
+            "NetIO", "NET I/O", lambda each: _sizes(each.now.network_receive_bytes, each.now.network_transmit_bytes)
+        ),
+        Column("BlockIO", "BLOCK I/O", lambda each: _sizes(each.now.block_read_bytes, each.now.block_write_bytes)),
+        Column("PIDs", "PIDS", lambda each: str(each.now.pids)),
     ),
     quiet="ID",
 )
-_PAST_COLUMNS: Final = Listing(
+
+_PAST_COLUMNS: Final = Listing[_PastUsage](
     columns=(
-        *_COLUMNS.columns[:3],
-        ("CPUAverage", "AVG CPU %"),
-        ("CPUPeak", "PEAK CPU %"),
-        ("MemPeak", "PEAK MEM"),
-        ("Ended", "ENDED"),
+        Column("ID", "ID", lambda each: each.task.id, shorten=short_id),
+        Column("Name", "NAME", lambda each: slot_name(each.task)),
+        Column("Node", "NODE", lambda each: each.node.description.hostname if each.node else ""),
+        Column("CPUAverage", "AVG CPU %", lambda each: f"{each.curve.cpu[0]:.2%}"),
+        Column("CPUPeak", "PEAK CPU %", lambda each: f"{each.curve.cpu_peak[0]:.2%}"),
+        Column("MemPeak", "PEAK MEM", _PastUsage.peak_memory),
+        Column("Ended", "ENDED", _PastUsage.ended),
     ),
     quiet="ID",
 )
+
 _CLEAR = "\x1b[H\x1b[J"
 
 
@@ -94,19 +150,9 @@ async def _past_rows(cluster: Client, span_ms: int, arguments: argparse.Namespac
         past = Task(id=key, service_id=about.service_id, service_name=about.service_name, slot=about.slot)
         past.node_id = curve.node_id
         stored[key] = stored.pop(key, past)  # the tasks of a slot stay in this order
-    return [
-        {
-            "ID": short_id(task.id, full=arguments.no_trunc),
-            "Name": slot_name(task),
-            "Node": nodes.get(task.node_id, Node()).description.hostname,
-            "CPUAverage": f"{found.cpu[0]:.2%}",
-            "CPUPeak": f"{found.cpu_peak[0]:.2%}",
-            "MemPeak": format_memory(int(found.memory[0])) if found.memory[0] else "-",
-            "Ended": "" if task.status.state == TASK_STATE_RUNNING else format_ago(found.about.until_unix_ms),
-        }
-        for task in select_tasks(stored.values(), arguments.targets)
-        if (found := curves.get(task.id))
-    ]
+    tasks = select_tasks(stored.values(), arguments.targets)
+    usages = (_PastUsage(task, nodes.get(task.node_id), curves[task.id]) for task in tasks if task.id in curves)
+    return _PAST_COLUMNS.rows(usages, no_trunc=arguments.no_trunc)
 
 
 def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
@@ -143,30 +189,9 @@ def stats_rows(
     no_trunc: bool = False,
 ) -> list[dict[str, str]]:
     """Returns a row for each running task. CPU usage is relative to one core, so 200% means two cores."""
-    rows = []
-    for task in tasks:
-        stats = now.get(task.id)
-        if stats is None:
-            continue
-        node = nodes.get(task.node_id)
-        limit = stats.memory_limit_bytes or (node.description.resources.memory_bytes if node is not None else 0)
-        share = f"{stats.memory_usage_bytes / limit * 100:.2f}%" if limit else "-"
-        earlier = before.get(task.id)
-        usage = f"{format_memory(stats.memory_usage_bytes)} / {format_memory(limit) if limit else '-'}"
-        rows.append(
-            {
-                "ID": short_id(task.id, full=no_trunc),
-                "Name": slot_name(task),
-                "Node": node.description.hostname if node is not None else short_id(task.node_id),
-                "CPUPerc": cpu_percent(earlier, stats),
-                "MemUsage": usage,
-                "MemPerc": share,
-                "NetIO": f"{format_size(stats.network_receive_bytes)} / {format_size(stats.network_transmit_bytes)}",
-                "BlockIO": f"{format_size(stats.block_read_bytes)} / {format_size(stats.block_write_bytes)}",
-                "PIDs": str(stats.pids),
-            }
-        )
-    return rows
+    running = (task for task in tasks if task.id in now)
+    samples = (_Sample(task, nodes.get(task.node_id), before.get(task.id), now[task.id]) for task in running)
+    return _COLUMNS.rows(samples, no_trunc=no_trunc)
 
 
 def cpu_percent(before: TaskStats | None, now: TaskStats) -> str:
