@@ -43,9 +43,9 @@ class UsageError(CliError):
     """Raised when the arguments are invalid."""
 
 
-def format_error(what: str, why: str = "", advice: str = "") -> str:
+def format_error(what: str, why: str = "", advice: str = "", *, label: str = "orch") -> str:
     """Formats an error with the failure and its reason on the first line, and the advice on the second."""
-    first = f"orch: {what}: {why}" if why else f"orch: {what}"
+    first = f"{label}: {what}: {why}" if why else f"{label}: {what}"
     return f"{first}\n      {advice}" if advice else first
 
 

@@ -214,11 +214,6 @@ class Layout:
         return self.subnet[1]
 
     @property
-    def _tag(self) -> str:
-        # Interface names are limited to 15 characters, but playground names can have 20.
-        return playgrounds.link_tag(self.name)
-
-    @property
     def nodes(self) -> tuple[NodeLayout, ...]:
         """Every node, in order."""
         return tuple(self._host(number, is_etcd=False) for number in range(1, self.node_count + 1))

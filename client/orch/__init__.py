@@ -21,7 +21,6 @@ from orch._daemon import Daemon, connect_daemon
 from orch._datastore import Datastore
 from orch._deployments import Deployment, ServiceVersion, StackRemoval
 from orch._dial_stdio import dial_stdio
-from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
@@ -51,6 +50,7 @@ from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build
 from orch_model.ingress.listing import ServiceRoute
+from orch_model.status.examination import Examination
 from orch_model.status.explanation import Explanation, Step
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot

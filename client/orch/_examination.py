@@ -4,71 +4,22 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property
+from collections.abc import Sequence
 
 from orch._connection.connection import Connection
 from orch._node_calls import ask_nodes
 from orch_model.nodes import node_problems
+from orch_model.status.examination import Examination
 from orch_proto import defaults, node_pb2
 from orch_proto.node_pb2 import (
     ExaminationStep,
     ExaminedNode,
     NetworkExamineCall,
-    NetworkExamineResult,
     NodeCall,
     NodeCallResult,
-    PeerProbe,
 )
 from orch_proto.objects_pb2 import Cluster, Node, NodeState
 from orch_rpc.errors import Unavailable
-
-
-@dataclass
-class Examination:
-    """The results of `Nodes.examine_network`."""
-
-    #: The nodes that were asked to take part.
-    nodes: Sequence[ExaminedNode]
-    #: The results of local checks, by node ID.
-    opened: dict[str, NetworkExamineResult] = field(default_factory=dict)
-    #: The results of peer probes, by node ID.
-    probed: dict[str, NetworkExamineResult] = field(default_factory=dict)
-    #: The errors of reachable nodes that could not take part, by node ID.
-    refused: dict[str, str] = field(default_factory=dict)
-    #: Why a connected node cannot start tasks, by node ID.
-    unhealthy: dict[str, str] = field(default_factory=dict)
-    #: Clocks of nodes in Unix milliseconds, by node ID, read within ``clocks_took_ms``.
-    clocks: dict[str, int] = field(default_factory=dict)
-    #: How long it took to read the clocks. Smaller differences between them mean nothing.
-    clocks_took_ms: int = 0
-    #: The UDP port for overlay traffic.
-    data_path_port: int = defaults.DATA_PATH_PORT
-
-    def name(self, node_id: str) -> str:
-        """Returns a node's hostname."""
-        return self._names[node_id]
-
-    @cached_property
-    def _names(self) -> dict[str, str]:
-        return {node.node_id: node.hostname or node.node_id for node in self.nodes}
-
-    def probes(self) -> Iterable[tuple[str, str, PeerProbe]]:
-        """Yields the source node ID, target node ID and result of each probe."""
-        for source, result in self.probed.items():
-            for probe in result.probes:
-                yield source, probe.node_id, probe
-
-    def in_overlay(self) -> set[str]:
-        """Returns the IDs of the nodes that should be reachable over an overlay."""
-        failed = {
-            node_id
-            for node_id, result in self.opened.items()
-            if any(complaint.subject == "overlay" for complaint in result.complaints)
-        }
-        eligible = {node.node_id for node in self.nodes if node.answers and node.data_path_address}
-        return eligible & self.opened.keys() - failed
 
 
 async def examine(connection: Connection, members: Sequence[Node], cluster: Cluster) -> Examination:

@@ -10,11 +10,12 @@ from typing import Literal
 from orch._cluster import ClusterHandle
 from orch._convergence.goals import DrainGoal, moving_services
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
-from orch._examination import Examination, examine
+from orch._examination import examine
 from orch._images.transfer import OnProgress
 from orch._objects import Objects, WriteResult, of_services, repeat_if_out_of_date
 from orch._usage import Usage, read_usage
 from orch._volume_transfers import results
+from orch_model.status.examination import Examination
 from orch_proto import defaults
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import PlanStackResponse, Spec, UpdateRequest, VolumeTransfer

@@ -17,14 +17,10 @@ def run_root(name: str) -> Path:
     return Path(f"/run/orch-{name}")
 
 
-def link_tag(name: str) -> str:
-    """Returns what stands for a playground in the names of interfaces, which have at most 15 characters."""
-    return hashlib.sha256(name.encode()).hexdigest()[:6]
-
-
 def host_link(name: str) -> str:
     """Returns the host's end of the veth pair that connects it to a playground."""
-    return f"orb-{link_tag(name)}"
+    # Interface names are limited to 15 characters, but playground names can have 20.
+    return f"orb-{hashlib.sha256(name.encode()).hexdigest()[:6]}"
 
 
 def playground_name(manager_socket: str) -> str:

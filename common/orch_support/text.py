@@ -1,7 +1,9 @@
 """Helpers for numbers, paths and durations in text."""
 
 import difflib
+import re
 from collections.abc import Iterable
+from functools import lru_cache
 
 _MAX_DIGITS = 20  # enough for 64 bits
 _MINUTE = 60
@@ -64,3 +66,9 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
     matches = difflib.get_close_matches(word, candidates, n=1, cutoff=0.7)
     return f'did you mean "{matches[0]}"?' if matches else ""
+
+
+@lru_cache(1024)  # the tasks of a service share its name
+def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
+    """Returns a sort key that orders ``a2`` before ``a10``."""
+    return tuple((0, int(part), "") if is_decimal(part) else (1, 0, part) for part in re.split(r"(\d+)", text) if part)

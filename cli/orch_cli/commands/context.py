@@ -16,19 +16,13 @@ from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note, pri
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import write_context
 from orch_cli.output.inspection import add_inspect_options, print_inspected
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    flag_text,
-    natural_key,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, flag_text, print_listing
 from orch_cli.output.units import format_time
 from orch_proto import defaults
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.identity import Identity
 from orch_support.state_files import write_file
+from orch_support.text import natural_key
 
 
 @dataclasses.dataclass

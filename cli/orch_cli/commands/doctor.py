@@ -3,30 +3,27 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.doctor.diagnosis import Finding, diagnose
-from orch_cli.doctor.subnets import subnet_clashes
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.datastore import endpoint_lines, members_summary
-from orch_cli.output.listing import natural_key
 from orch_cli.output.objects import add_json_option, print_json, to_json
 from orch_cli.output.units import format_time
-from orch_model.ingress.listing import ServiceRoute, service_routes
-from orch_model.status.route_problems import route_problems
-from orch_proto.control_pb2 import ClusterInfoResponse, RouteTraffic, Traffic
-from orch_support.text import counted
+from orch_model.ingress.listing import service_routes
+from orch_model.status.diagnosis import Diagnosis, etcd_problems, failing_routes, known_route_problems, subnet_clashes
+from orch_model.status.network_problems import diagnose
+from orch_proto.control_pb2 import ClusterInfoResponse, RouteTraffic
+from orch_support.text import counted, natural_key
 
 
 @dataclass(slots=True)
 class _Report:
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[Diagnosis] = field(default_factory=list)
     #: What was examined, for the last line.
     examined: list[str] = field(default_factory=list)
     #: The measurements, as text and as JSON.
@@ -51,9 +48,9 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
         if routes:
             snapshot = await cluster.cluster.snapshot()
             _add_routes(report, snapshot, await cluster.routes.traffic() if network else [])
-    problems = sum(not finding.note for finding in report.findings)
+    problems = sum(not finding.is_note for finding in report.findings)
     if arguments.format == "json":
-        document = {"ok": not problems, **report.document, "findings": [asdict(each) for each in report.findings]}
+        document = {"ok": not problems, **report.document, "findings": [_as_json(each) for each in report.findings]}
         print_json(document)
     else:
         _print_text(report, problems)
@@ -62,10 +59,7 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
 
 def _add_etcd(report: _Report, info: ClusterInfoResponse) -> None:
     datastore = info.datastore
-    report.findings += [
-        Finding(each.subject, tuple(each.managers), each.what, "", each.advice, each.note)
-        for each in datastore.findings
-    ]
+    report.findings += etcd_problems(datastore)
     report.examined.append("etcd examined")
     report.lines += [*endpoint_lines(datastore), "", f"etcd members: {members_summary(datastore)}"]
     if datastore.certificate_expiry_unix_ms:
@@ -85,31 +79,30 @@ async def _add_network(report: _Report, cluster: orch.Client) -> None:
 
 
 def _add_routes(report: _Report, snapshot: orch.Snapshot, traffic: list[RouteTraffic]) -> None:
-    problems = [each for each in route_problems(snapshot) if not each.caused_by]
-    report.findings += [Finding("routes", (each.name,), each.summary, each.cause, each.advice) for each in problems]
+    report.findings += known_route_problems(snapshot)
     if routes := service_routes(snapshot.services.values()):
         report.findings += failing_routes(routes, traffic)
         report.examined.append(f"{counted(len(routes), 'route')} checked")
 
 
-def failing_routes(routes: list[ServiceRoute], traffic: list[RouteTraffic]) -> Iterator[Finding]:
-    """Yields a finding for each route whose requests have all failed, or all its recent ones."""
-    totals = {(each.host, each.path): each.total for each in traffic}
-    for each in routes:
-        total = totals.get((each.route.host, each.route.path), Traffic())
-        if 0 < total.requests <= total.errors or 0 < total.requests_per_second <= total.errors_per_second:
-            name = each.service.spec.annotations.name
-            advice = f"check that it listens on {each.target}, and not only on 127.0.0.1; see orch logs {name}"
-            yield Finding("routes", (name,), f"the last requests to {each.name} failed", "", advice)
+def _as_json(finding: Diagnosis) -> dict[str, object]:
+    return {
+        "subject": finding.subject,
+        "nodes": finding.names,
+        "what": finding.summary,
+        "why": finding.cause,
+        "advice": finding.advice,
+        "note": finding.is_note,
+    }
 
 
 def _print_text(report: _Report, problems: int) -> None:
     for line in report.lines:
         print(line)
     for finding in report.findings:
-        text = format_error(f"{', '.join(finding.nodes)}: {finding.what}", finding.why, finding.advice)
-        print(text.replace("orch: ", "note: " if finding.note else "problem: ", 1))
-    verdict = {0: "no problems found", 1: "1 problem"}.get(problems, f"{problems} problems")
+        label = "note" if finding.is_note else "problem"
+        print(format_error(f"{finding.name}: {finding.summary}", finding.cause, finding.advice, label=label))
+    verdict = counted(problems, "problem") if problems else "no problems found"
     print(f"{', '.join(report.examined)}: {verdict}")
 
 

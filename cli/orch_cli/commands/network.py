@@ -12,16 +12,7 @@ from orch_cli.connection import apply_to_references, connect
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs, parse_time
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    flag_text,
-    labels_text,
-    natural_key,
-    print_listing,
-    short_id,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, flag_text, labels_text, print_listing, short_id
 from orch_cli.output.units import format_time
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION, asks_for_encryption
 from orch_proto import defaults
@@ -29,7 +20,7 @@ from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
-from orch_support.text import is_decimal
+from orch_support.text import is_decimal, natural_key
 
 NETWORKS: Final = Listing[Network](
     columns=(

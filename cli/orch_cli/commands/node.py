@@ -12,14 +12,7 @@ from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import AVAILABILITIES, parse_availability
 from orch_cli.options.values import parse_filters, parse_pairs
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    flag_text,
-    natural_key,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, flag_text, print_listing
 from orch_cli.output.objects import add_json_option, print_json
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.transfers import print_volumes, transfer_display
@@ -31,6 +24,7 @@ from orch_model.nodes import node_availability, node_problems, node_status
 from orch_proto.daemon_pb2 import MembershipState
 from orch_proto.objects_pb2 import Node, Reachability
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeRole, NodeSpec
+from orch_support.text import natural_key
 
 
 class _ListedNode(NamedTuple):

@@ -11,16 +11,11 @@ from typing import Any, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    natural_key,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
 from orch_model.images.registries import DEFAULT_REGISTRY
 from orch_proto.control_pb2 import LoginSummary
+from orch_support.text import natural_key
 
 CREDENTIALS: Final = Listing[LoginSummary](
     columns=(

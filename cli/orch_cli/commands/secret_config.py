@@ -12,18 +12,13 @@ from orch_cli.connection import apply_to_references, connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, path_errors
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    natural_key,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
 from orch_model.labels import is_listed
 from orch_model.templates import files
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Secret
+from orch_support.text import natural_key
 
 _FILTERS = ("id", "name", "label", "stack")
 _BOTH: Final = Listing[Secret | Config](

@@ -11,17 +11,11 @@ from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error, note,
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter, add_target_node
 from orch_cli.options.values import parse_pairs
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    labels_text,
-    natural_key,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, labels_text, print_listing
 from orch_cli.output.units import format_size, format_time
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume, PruneFilter
+from orch_support.text import natural_key
 
 _USERS_SHOWN: Final = 4
 

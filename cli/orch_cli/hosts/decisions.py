@@ -7,13 +7,13 @@ from typing import Final, NamedTuple
 
 from orch_cli.errors import CliError
 from orch_cli.hosts.facts import HostFacts
-from orch_cli.output.listing import natural_key
 from orch_cli.output.units import format_size
 from orch_model.compatibility import is_converted, is_newer, old_managers
 from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_support.text import natural_key
 
 #: Where a node's ssh server is. Only administrators can set a node's labels.
 SSH_LABEL: Final = "orch.ssh"

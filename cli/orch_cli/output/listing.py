@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import Generic, TextIO, TypeVar
 
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.template import Template
-from orch_support.text import is_decimal
 
 T = TypeVar("T")
 
@@ -129,12 +126,6 @@ def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[s
         "   ".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True)).rstrip()
         for cells in (headers, *rows)
     ]
-
-
-@lru_cache(1024)  # the tasks of a service share its name
-def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
-    """Returns a sort key that orders ``a2`` before ``a10``."""
-    return tuple((0, int(part), "") if is_decimal(part) else (1, 0, part) for part in re.split(r"(\d+)", text) if part)
 
 
 def short_id(identifier: str, *, full: bool = False) -> str:

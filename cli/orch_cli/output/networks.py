@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from orch_cli.output.listing import natural_key
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
+from orch_support.text import natural_key
 
 
 def members(

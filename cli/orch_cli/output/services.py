@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from orch_cli.errors import note
-from orch_cli.output.listing import Column, Listing, natural_key, short_id
+from orch_cli.output.listing import Column, Listing, short_id
 from orch_cli.output.tasks import format_ports
 from orch_model.job_runs import describe_schedule, is_between_runs
 from orch_model.services.canary import has_canary
@@ -16,6 +16,7 @@ from orch_model.services.revisions import is_waiting
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, UPDATE_STATE_ROLLBACK_PAUSED
+from orch_support.text import natural_key
 
 
 class _CountedService(NamedTuple):

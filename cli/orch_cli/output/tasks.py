@@ -6,15 +6,7 @@ import argparse
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    natural_key,
-    print_listing,
-    short_id,
-    truncate,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, short_id, truncate
 from orch_cli.output.units import format_ago
 from orch_docker.container_state import container_state
 from orch_model.enums import enum_word
@@ -27,7 +19,7 @@ from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, TaskState
 from orch_support.clock import now_unix_ms
-from orch_support.text import format_duration
+from orch_support.text import format_duration, natural_key
 
 
 class _ListedTask(NamedTuple):

@@ -1,1 +1,5 @@
-"""What needs attention in a cluster, and why. `orch status`, `orch explain`, the page and notifications use it."""
+"""What needs attention in a cluster, and why.
+
+`problems` judges the stored state, for `orch status`, the page and notifications. `explanation` is for `orch explain`.
+`diagnosis` and `network_problems` judge what `orch doctor` measures.
+"""

@@ -13,7 +13,7 @@ from orch_cli.errors import UsageError
 from orch_cli.options.values import parse_variables
 from orch_cli.output.convergence import JsonProgress, PlainProgress, TerminalProgress
 from orch_cli.output.images import image_rows
-from orch_cli.output.listing import Column, Listing, natural_key, print_listing
+from orch_cli.output.listing import Column, Listing, print_listing
 from orch_cli.output.objects import print_values
 from orch_cli.output.services import replicas_text
 from orch_cli.output.tasks import format_ports, task_rows
@@ -23,7 +23,7 @@ from orch_proto.control_pb2 import TaskCounts
 from orch_proto.node_pb2 import ImageSummary
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState, UpdateState
-from orch_support.text import format_duration
+from orch_support.text import format_duration, natural_key
 
 NAME, SIZE, ID = (Column(field, field.upper(), itemgetter(field)) for field in ("Name", "Size", "ID"))
 LISTING = Listing(columns=(NAME, SIZE), quiet="ID", extra=(ID,))

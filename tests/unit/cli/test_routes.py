@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import orch as client
-from orch_cli.commands.doctor import failing_routes
 from orch_cli.output.routes import url_lines
 from orch_model.ingress.listing import service_routes
+from orch_model.status.diagnosis import failing_routes
 from orch_proto import control_pb2 as control
 from orch_proto import objects_pb2 as objects
 from orch_proto.node_pb2 import NodeCallResult
@@ -175,5 +175,5 @@ def test_the_doctor_finds_a_route_that_fails_every_request() -> None:
     }
     traffic = [control.RouteTraffic(service_id="web", host=host, total=total) for host, total in totals.items()]
     found = list(failing_routes(service_routes([service]), traffic))
-    assert [each.what.split()[-2] for each in found] == ["lately.test", "wrong.test"]
+    assert [each.summary.split()[-2] for each in found] == ["lately.test", "wrong.test"]
     assert "port 80" in found[0].advice

@@ -7,12 +7,12 @@ from typing import cast
 
 import pytest
 
-from orch_cli.doctor.subnets import subnet_clashes
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import additional_pool, automatic_subnet
 from orch_manager.store.tables import State, StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.network.routes import summarize
+from orch_model.status.diagnosis import subnet_clashes
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, NodeDescription
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
@@ -86,7 +86,7 @@ def test_the_doctor_names_clashes() -> None:
     network.spec.annotations.name = "front"
     for subnet in ("10.0.3.0/24", "fd00::/64"):
         network.ipam.pools.add(subnet=subnet)
-    assert [(item.nodes, item.what) for item in subnet_clashes([network], nodes)] == [
+    assert [(item.names, item.summary) for item in subnet_clashes([network], nodes)] == [
         (("n1",), "subnet 10.0.3.0/24 of network front overlaps the route to 10.0.0.0/16"),
         (("n3",), "subnet fd00::/64 of network front overlaps the route to fd00::/48"),
     ]

@@ -11,17 +11,12 @@ from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.images import IMAGES, image_rows
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    natural_key,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size
 from orch_proto.node_pb2 import DiskUsage, ImagePruneResult
 from orch_proto.objects_pb2 import NodeState
+from orch_support.text import natural_key
 
 
 class _NodeUsage(NamedTuple):

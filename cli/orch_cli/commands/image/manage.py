@@ -10,8 +10,9 @@ from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.images import IMAGES, image_rows, split_tag
-from orch_cli.output.listing import add_list_options, natural_key, print_listing
+from orch_cli.output.listing import add_list_options, print_listing
 from orch_model.images.references import image_reference_problem
+from orch_support.text import natural_key
 
 # ---- ls ----------------------------------------------------------------------------------------------
 

@@ -10,19 +10,14 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, note, print_error
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    natural_key,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.plan import change_lines
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_proto.objects_pb2 import Stack
+from orch_support.text import natural_key
 
 STACKS: Final = Listing[Stack](
     columns=(

@@ -14,14 +14,7 @@ from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import write_control
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    natural_key,
-    print_listing,
-    short_id,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, short_id
 from orch_cli.output.units import format_ago, format_memory, format_size
 from orch_model.name_resolution import Names, best_matches
 from orch_model.templates.placeholders import container_id, slot_name
@@ -29,6 +22,7 @@ from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.clock import now_unix_ms
+from orch_support.text import natural_key
 
 
 class _Sample(NamedTuple):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from itertools import permutations
 
 from orch import Examination
-from orch_cli.doctor.diagnosis import Finding, diagnose
+from orch_model.status.diagnosis import Diagnosis
+from orch_model.status.network_problems import diagnose
 from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeFinding, PeerProbe
 
 NAMES = ("a", "b", "c", "d")
@@ -37,7 +38,7 @@ def probe(examination: Examination, source: str, target: str) -> PeerProbe:
     return next(probe for probe in examination.probed[source].probes if probe.node_id == target)
 
 
-def only(examination: Examination) -> Finding:
+def only(examination: Examination) -> Diagnosis:
     """Asserts that there is exactly one finding and returns it."""
     (finding,) = diagnose(examination)
     return finding
@@ -54,8 +55,8 @@ def test_partitioned_nodes_are_identified() -> None:
     for source, target in (("a", "b"), ("b", "a")):
         probe(examination, source, target).CopyFrom(PeerProbe(node_id=target))
     finding = only(examination)
-    assert (finding.subject, finding.nodes) == ("path", ("a", "b"))
-    assert "between a and b" in finding.what
+    assert (finding.subject, finding.names) == ("path", ("a", "b"))
+    assert "between a and b" in finding.summary
 
 
 def test_node_with_blocked_overlay_is_identified() -> None:
@@ -65,8 +66,8 @@ def test_node_with_blocked_overlay_is_identified() -> None:
         if "c" in (source, target):
             probe(examination, source, target).overlay_small = False
     finding = only(examination)
-    assert (finding.subject, finding.nodes) == ("overlay", ("c",))
-    assert "between c and all other nodes" in finding.what
+    assert (finding.subject, finding.names) == ("overlay", ("c",))
+    assert "between c and all other nodes" in finding.summary
     assert "4789/udp" in finding.advice
 
 
@@ -78,9 +79,9 @@ def test_small_path_mtu_is_a_note() -> None:
         for source, target in ((other, "b"), ("b", other)):
             probe(examination, source, target).path_mtu_bytes = 1420
     finding = only(examination)
-    assert (finding.subject, finding.nodes, finding.note) == ("mtu", ("b",), True)
-    assert "more than 1420 bytes" in finding.what
-    assert "b: wg0 1420" in finding.why
+    assert (finding.subject, finding.names, finding.is_note) == ("mtu", ("b",), True)
+    assert "more than 1420 bytes" in finding.summary
+    assert "b: wg0 1420" in finding.cause
 
 
 def test_large_packets_that_get_lost_are_a_problem() -> None:
@@ -91,8 +92,8 @@ def test_large_packets_that_get_lost_are_a_problem() -> None:
             found = probe(examination, source, target)
             found.overlay_full, found.path_mtu_bytes = False, passing
         finding = only(examination)
-        assert (finding.subject, finding.note) == ("size", False)
-        assert part in finding.why
+        assert (finding.subject, finding.is_note) == ("size", False)
+        assert part in finding.cause
 
 
 def test_streams_that_hang_point_at_the_network_card() -> None:
@@ -124,15 +125,15 @@ def test_stopped_daemon_differs_from_unreachable_host() -> None:
         for name in "abc":
             probe(examination, name, "d").CopyFrom(PeerProbe(node_id="d", answers_ping=is_on))
         finding = only(examination)
-        assert finding.nodes == ("d",)
-        assert part in finding.why
+        assert finding.names == ("d",)
+        assert part in finding.cause
 
 
 def test_identical_errors_are_merged() -> None:
     """If every node is busy with another network check, that is reported once."""
     examination = healthy()
     examination.refused = dict.fromkeys(NAMES, "another one is under way")
-    assert only(examination).nodes == NAMES
+    assert only(examination).names == NAMES
 
 
 def test_a_firewall_is_a_note_until_it_does_harm() -> None:
@@ -141,11 +142,11 @@ def test_a_firewall_is_a_note_until_it_does_harm() -> None:
     examination.opened["a"].complaints.append(
         NodeFinding(subject="firewall", what="chain f drops", why="by policy", note=True)
     )
-    assert only(examination).note
+    assert only(examination).is_note
     for found in examination.probed["a"].probes:
         found.forwarded = False
     finding = only(examination)
-    assert (finding.nodes, finding.why, finding.note) == (("a",), "chain f drops", False)
+    assert (finding.names, finding.cause, finding.is_note) == (("a",), "chain f drops", False)
 
 
 def test_identical_problems_are_merged() -> None:
@@ -153,7 +154,7 @@ def test_identical_problems_are_merged() -> None:
     examination = healthy()
     for name in "ab":
         examination.opened[name].complaints.add(subject="resolver", what="no names", why="silence", advice="mend it")
-    assert only(examination).nodes == ("a", "b")
+    assert only(examination).names == ("a", "b")
 
 
 def test_clock_skew_is_detected() -> None:
@@ -161,7 +162,7 @@ def test_clock_skew_is_detected() -> None:
     examination = healthy()
     examination.clocks = {"a": 1_000_000, "b": 1_000_300, "c": 1_010_000, "d": 1_000_100}
     examination.clocks_took_ms = 500
-    assert "10 s ahead" in only(examination).what
+    assert "10 s ahead" in only(examination).summary
     examination.clocks_took_ms = 12_000
     assert diagnose(examination) == []
 
@@ -172,8 +173,8 @@ def test_closed_manager_port_is_reported() -> None:
     for name in "bc":
         probe(examination, name, "a").closed_ports.append(2377)
     finding = only(examination)
-    assert (finding.subject, finding.nodes) == ("port", ("b", "c"))
-    assert "manager a at port 2377/tcp" in finding.what
+    assert (finding.subject, finding.names) == ("port", ("b", "c"))
+    assert "manager a at port 2377/tcp" in finding.summary
 
 
 def test_an_unhealthy_node_is_reported_with_its_own_reason() -> None:
@@ -183,4 +184,4 @@ def test_an_unhealthy_node_is_reported_with_its_own_reason() -> None:
         examination.nodes[0].answers = answers
         examination.unhealthy["a"] = "network process does not respond"
         finding = only(examination)
-        assert (finding.nodes, finding.why, finding.note) == (("a",), "network process does not respond", False)
+        assert (finding.names, finding.cause, finding.is_note) == (("a",), "network process does not respond", False)

@@ -1,15 +1,19 @@
-"""Turns the results of network probes into findings. No I/O."""
+"""The rules of `orch doctor network`.
+
+Every node probes every other, so one fault shows up in many probes. These rules report it once: each path counts only
+with the first check that it fails, and paths that fail alike are blamed on as few nodes as explain them.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
-from orch import Examination
-from orch_proto.node_pb2 import ExaminedNode, NodeFinding, PeerProbe
+from orch_model.status.diagnosis import Diagnosis, diagnosis
+from orch_model.status.examination import Examination
+from orch_proto.node_pb2 import ExaminedNode, PeerProbe
 
 #: The largest clock skew that is not reported. Certificates and log order depend on synchronised clocks.
 _CLOCK_MS: Final = 1000
@@ -18,23 +22,13 @@ _MAX_LISTED_PATHS: Final = 4
 _SMALL_PING_BYTES: Final = 96
 #: The host names at the two ends of a network path.
 NodePair = frozenset[str]
+#: Describes paths that fail in one way, given the nodes to blame.
+_Failure = Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]], Diagnosis]
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A problem with its cause and remedy. If ``note`` is set, the finding is only informational."""
-
-    subject: str
-    nodes: tuple[str, ...]
-    what: str
-    why: str
-    advice: str = ""
-    note: bool = False
-
-
-def diagnose(examination: Examination) -> list[Finding]:
+def diagnose(examination: Examination) -> list[Diagnosis]:
     """Returns all findings, with problems before notes."""
-    forwarding, used_notes = _forwarding(examination)
+    forwarding, quoted = _forwarding(examination)
     found = [
         *_unreachable_nodes(examination),
         *_refused(examination),
@@ -43,24 +37,25 @@ def diagnose(examination: Examination) -> list[Finding]:
         *_closed_ports(examination),
         *forwarding,
         *_clocks(examination),
-        *_local_findings(examination, used_notes),
+        *_local_findings(examination, quoted),
     ]
-    return sorted(found, key=lambda finding: finding.note)
+    return sorted(found, key=lambda finding: finding.is_note)
 
 
 # ---- single nodes ----------------------------------------------------------------------------------------------------
 
 
-def _unreachable_nodes(examination: Examination) -> list[Finding]:
+def _unreachable_nodes(examination: Examination) -> list[Diagnosis]:
     pinged_by: dict[str, list[str]] = {}
     for source, target, probe in examination.probes():
         if probe.answers_ping:
             pinged_by.setdefault(target, []).append(examination.name(source))
     found = []
     for node in examination.nodes:
+        # A hung network process also keeps a node from answering, and must not be taken for a stopped daemon.
         if problems := examination.unhealthy.get(node.node_id):
             advice = "read the log on that node: journalctl -u 'orch*' -p warning"
-            found.append(Finding("node", (node.hostname,), "cannot start tasks", problems, advice))
+            found.append(diagnosis("node", (node.hostname,), "cannot start tasks", problems, advice))
             continue
         if node.answers:
             if not node.data_path_address:
@@ -77,64 +72,74 @@ def _unreachable_nodes(examination: Examination) -> list[Finding]:
         else:
             why = f"its host is unreachable too ({node.data_path_address or 'no address known'})"
             advice = "power it on or repair its network; if it is permanently lost: orch node rm --force"
-        found.append(Finding("node", (node.hostname,), "does not respond to the manager", why, advice))
+        found.append(diagnosis("node", (node.hostname,), "does not respond to the manager", why, advice))
     return found
 
 
-def _no_data_path(node: ExaminedNode) -> Finding:
+def _no_data_path(node: ExaminedNode) -> Diagnosis:
     why = "it has no data-path address, which is normal for a rootless node"
-    return Finding("node", (node.hostname,), "its tasks cannot reach tasks on other nodes", why, note=True)
+    return diagnosis("node", (node.hostname,), "its tasks cannot reach tasks on other nodes", why, is_note=True)
 
 
-def _refused(examination: Examination) -> list[Finding]:
+def _refused(examination: Examination) -> list[Diagnosis]:
     names: dict[str, list[str]] = {}
     for node_id, why in examination.refused.items():
         names.setdefault(why, []).append(examination.name(node_id))
-    return [Finding("node", tuple(sorted(nodes)), "could not be examined", why) for why, nodes in names.items()]
+    return [diagnosis("node", tuple(sorted(nodes)), "could not be examined", why) for why, nodes in names.items()]
 
 
-def _local_findings(examination: Examination, used: Collection[str]) -> list[Finding]:
-    """Returns the problems that nodes report about themselves, merging duplicates."""
-    reporters: dict[tuple[str, str, str, str, bool], list[str]] = {}
+class _Complaint(NamedTuple):
+    """A `NodeFinding` that can be a key."""
+
+    subject: str
+    what: str
+    why: str
+    advice: str
+    is_note: bool
+
+
+def _local_findings(examination: Examination, quoted: Collection[str]) -> list[Diagnosis]:
+    """Returns what nodes report about themselves, merging duplicates, unless another problem has quoted it."""
+    reporters: dict[_Complaint, list[str]] = {}
     for node_id, result in (*examination.opened.items(), *examination.probed.items()):
-        for complaint in result.complaints:
-            if complaint.what not in used:
-                reporters.setdefault(_as_key(complaint), []).append(examination.name(node_id))
+        for each in result.complaints:
+            if each.what not in quoted:
+                complaint = _Complaint(each.subject, each.what, each.why, each.advice, each.note)
+                reporters.setdefault(complaint, []).append(examination.name(node_id))
     return [
-        Finding(subject, tuple(sorted(names)), what, why, advice, note)
-        for (subject, what, why, advice, note), names in reporters.items()
+        diagnosis(each.subject, tuple(sorted(names)), each.what, each.why, each.advice, is_note=each.is_note)
+        for each, names in reporters.items()
     ]
 
 
-def _as_key(complaint: NodeFinding) -> tuple[str, str, str, str, bool]:
-    return complaint.subject, complaint.what, complaint.why, complaint.advice, complaint.note
-
-
-def _forwarding(examination: Examination) -> tuple[list[Finding], set[str]]:
+def _forwarding(examination: Examination) -> tuple[list[Diagnosis], set[str]]:
     """Returns findings for nodes that drop outbound task traffic, and the firewall notes quoted in those findings."""
-    found, used, eligible = [], set(), examination.in_overlay()
+    found = []
+    quoted: set[str] = set()
+    eligible = examination.in_overlay()
     for node_id, result in examination.probed.items():
         reached = [probe for probe in result.probes if probe.answers_ping]
-        if node_id not in eligible or not reached or any(probe.forwarded for probe in reached):
+        forwards_nothing = bool(reached) and not any(probe.forwarded for probe in reached)
+        if node_id not in eligible or not forwards_nothing:
             continue
         notes = [each for each in examination.opened[node_id].complaints if each.subject == "firewall"]
-        used |= {note.what for note in notes}
+        quoted |= {note.what for note in notes}
         why = "; ".join(note.what for note in notes) or "the node drops forwarded packets"
         advice = "allow forwarding from and to the interfaces orn-* in its firewall"
         found.append(
-            Finding("firewall", (examination.name(node_id),), "its tasks cannot reach external hosts", why, advice)
+            diagnosis("firewall", (examination.name(node_id),), "its tasks cannot reach external hosts", why, advice)
         )
-    return found, used
+    return found, quoted
 
 
-def _clocks(examination: Examination) -> list[Finding]:
+def _clocks(examination: Examination) -> list[Diagnosis]:
     if len(examination.clocks) < 2:
         return []
     middle = median(examination.clocks.values())
     allowed = _CLOCK_MS + examination.clocks_took_ms
     skewed = {node_id: clock - middle for node_id, clock in examination.clocks.items() if abs(clock - middle) > allowed}
     return [
-        Finding(
+        diagnosis(
             "clock",
             (examination.name(node_id),),
             f"its clock is {abs(skew_ms) / 1000:.0f} s {'ahead' if skew_ms > 0 else 'behind'}",
@@ -145,13 +150,13 @@ def _clocks(examination: Examination) -> list[Finding]:
     ]
 
 
-def _closed_ports(examination: Examination) -> list[Finding]:
+def _closed_ports(examination: Examination) -> list[Diagnosis]:
     callers: dict[tuple[str, int], list[str]] = {}
     for source, target, probe in examination.probes():
         for port in probe.closed_ports:
             callers.setdefault((target, port), []).append(examination.name(source))
     return [
-        Finding(
+        diagnosis(
             "port",
             tuple(sorted(names)),
             f"cannot connect to manager {examination.name(target)} at port {port}/tcp",
@@ -165,10 +170,10 @@ def _closed_ports(examination: Examination) -> list[Finding]:
 # ---- paths between nodes --------------------------------------------------------------------------------------------
 
 
-def _broken_paths(examination: Examination) -> list[Finding]:
+def _broken_paths(examination: Examination) -> list[Diagnosis]:
     eligible = examination.in_overlay()
     tried: set[NodePair] = set()
-    failing: dict[str, dict[NodePair, PeerProbe]] = {}
+    failing: dict[_Failure, dict[NodePair, PeerProbe]] = {}
     for source, target, probe in examination.probes():
         if source not in eligible or target not in eligible:
             continue
@@ -177,18 +182,16 @@ def _broken_paths(examination: Examination) -> list[Finding]:
         failure = _first_failure(probe)
         if failure:
             failing.setdefault(failure, {})[path] = probe
-    return [
-        _FINDING_BY_FAILURE[failure](examination, _culprits(paths, tried), paths) for failure, paths in failing.items()
-    ]
+    return [failure(examination, _culprits(paths, tried), paths) for failure, paths in failing.items()]
 
 
-def _first_failure(probe: PeerProbe) -> str:
-    """Returns the first check that fails on a path, since later checks depend on it. Empty if all pass."""
+def _first_failure(probe: PeerProbe) -> _Failure | None:
+    """Returns the first check that fails on a path, since later checks depend on it. None if all pass."""
     if not probe.overlay_small:
-        return "overlay" if probe.answers_ping else "path"
+        return _no_overlay if probe.answers_ping else _no_connectivity
     if not probe.overlay_full:
-        return "size"
-    return "" if probe.overlay_stream else "stream"
+        return _too_large
+    return None if probe.overlay_stream else _no_stream
 
 
 def _culprits(paths: Collection[NodePair], tried: Collection[NodePair]) -> tuple[str, ...]:
@@ -200,6 +203,7 @@ def _culprits(paths: Collection[NodePair], tried: Collection[NodePair]) -> tuple
     ends = sorted({name for path in paths for name in path})
     counts = Counter(name for path in tried for name in path)
     working = {name for path in tried if path not in paths for name in path}
+    # If only one path of a node was tried, the fault may as well be at its other end.
     isolated = {name for name in ends if counts[name] > 1 and name not in working}
     return tuple(sorted(isolated) if all(path & isolated for path in paths) else ends)
 
@@ -216,9 +220,9 @@ def _between(paths: Collection[NodePair], culprits: Sequence[str]) -> str:
 
 def _no_connectivity(
     examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]
-) -> Finding:
+) -> Diagnosis:
     del examination
-    return Finding(
+    return diagnosis(
         "path",
         culprits,
         f"no packet gets through {_between(paths, culprits)}",
@@ -227,9 +231,9 @@ def _no_connectivity(
     )
 
 
-def _no_overlay(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Finding:
+def _no_overlay(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Diagnosis:
     port = examination.data_path_port
-    return Finding(
+    return diagnosis(
         "overlay",
         culprits,
         f"tasks cannot reach each other {_between(paths, culprits)}",
@@ -238,7 +242,7 @@ def _no_overlay(examination: Examination, culprits: tuple[str, ...], paths: Mapp
     )
 
 
-def _too_large(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Finding:
+def _too_large(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Diagnosis:
     """Reports the loss of large packets.
 
     The MTU is measured with pings, so such loss means that either large pings or large UDP packets are blocked.
@@ -246,7 +250,7 @@ def _too_large(examination: Examination, culprits: tuple[str, ...], paths: Mappi
     del examination
     mtu = min((probe.path_mtu_bytes for probe in paths.values()), default=0)
     size = f"pings of {mtu} bytes pass, but UDP packets of that size do not"
-    return Finding(
+    return diagnosis(
         "size",
         culprits,
         f"large packets from tasks are lost {_between(paths, culprits)}",
@@ -255,7 +259,7 @@ def _too_large(examination: Examination, culprits: tuple[str, ...], paths: Mappi
     )
 
 
-def _small_mtus(examination: Examination) -> list[Finding]:
+def _small_mtus(examination: Examination) -> list[Diagnosis]:
     """Reports paths whose MTU is below the largest interface MTU. Networks adapt, but transfers are slower."""
     widest = max((result.mtu_bytes for result in examination.opened.values()), default=0)
     probes = [
@@ -265,7 +269,8 @@ def _small_mtus(examination: Examination) -> list[Finding]:
     ]
     narrow: dict[NodePair, PeerProbe] = {}
     for path, probe in probes:
-        if probe.path_mtu_bytes < widest and probe.path_mtu_bytes <= narrow.get(path, probe).path_mtu_bytes:
+        is_narrower_direction = path not in narrow or probe.path_mtu_bytes <= narrow[path].path_mtu_bytes
+        if probe.path_mtu_bytes < widest and is_narrower_direction:
             narrow[path] = probe
     if not narrow:
         return []
@@ -277,40 +282,30 @@ def _small_mtus(examination: Examination) -> list[Finding]:
         if examination.name(node_id) in culprits
     )
     return [
-        Finding(
+        diagnosis(
             "mtu",
             culprits,
             f"packets of more than {mtu} bytes do not pass {_between(narrow, culprits)}",
             f"an interface or the path has a smaller MTU ({'; '.join(interfaces)}; the largest is {widest})",
             "networks adapt within a minute, but are faster if all paths have the same MTU",
-            note=True,
+            is_note=True,
         )
     ]
 
 
-def _no_stream(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Finding:
+def _no_stream(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Diagnosis:
     cards = {
         f"{examination.name(node_id)}: {result.interface}{f' ({result.driver})' if result.driver else ''}"
         for node_id, result in examination.opened.items()
         if examination.name(node_id) in culprits
     }
-    return Finding(
+    return diagnosis(
         "offload",
         culprits,
         f"TCP connections from tasks hang {_between(paths, culprits)}",
         "single packets pass but streams do not: a network card miscalculates VXLAN checksums",
         f"disable offloading and retry: ethtool -K INTERFACE tx-checksum-ip-generic off ({'; '.join(sorted(cards))})",
     )
-
-
-_FINDING_BY_FAILURE: Final[
-    Mapping[str, Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]], Finding]]
-] = {
-    "path": _no_connectivity,
-    "overlay": _no_overlay,
-    "size": _too_large,
-    "stream": _no_stream,
-}
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -1,1 +1,0 @@
-"""The analysis behind ``orch doctor``: turns test results from nodes into findings and advice."""

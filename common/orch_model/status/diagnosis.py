@@ -1,0 +1,100 @@
+"""The rules of `orch doctor` for etcd, subnets and routes. Those for probes are in `network_problems`."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass
+
+from orch_model.ingress.listing import ServiceRoute
+from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.network.routes import nodes_by_route
+from orch_model.status.problem import ClusterProblem, ProblemKind, Severity
+from orch_model.status.route_problems import route_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto.control_pb2 import DatastoreInfo, RouteTraffic, Traffic
+from orch_proto.objects_pb2 import Network, Node
+from orch_support.text import natural_key
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Diagnosis(ClusterProblem):
+    """A problem that `orch doctor` reports. It may concern several nodes, such as the ends of a broken path."""
+
+    #: What was checked, such as "mtu" or "clock".
+    subject: str
+    #: The objects that `name` lists.
+    names: tuple[str, ...]
+    #: A note is only informational, and does not affect the exit status.
+    is_note: bool = False
+
+
+def diagnosis(
+    subject: str,
+    names: tuple[str, ...],
+    summary: str,
+    cause: str,
+    advice: str = "",
+    *,
+    is_note: bool = False,
+    kind: ProblemKind = "node",
+) -> Diagnosis:
+    """Returns a warning about some objects of one kind."""
+    name = ", ".join(names)
+    key = f"{kind}/{name}/{subject}"
+    return Diagnosis(
+        key, Severity.WARNING, kind, name, summary, cause, advice, subject=subject, names=names, is_note=is_note
+    )
+
+
+def etcd_problems(datastore: DatastoreInfo) -> Iterator[Diagnosis]:
+    """Yields what the managers have found wrong with etcd."""
+    for each in datastore.findings:
+        yield diagnosis(each.subject, tuple(each.managers), each.what, "", each.advice, is_note=each.note)
+
+
+def subnet_clashes(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Diagnosis]:
+    """Returns a problem for each subnet that overlaps a route of some nodes."""
+    routes = nodes_by_route(nodes)
+    found = []
+    for network in sorted(networks, key=lambda each: each.spec.annotations.name):
+        if network.spec.driver in DIRECT_DRIVERS:
+            continue  # macvlan and ipvlan share the LAN's subnet by design
+        for pool in network.ipam.pools:
+            subnet = ipaddress.ip_network(pool.subnet)
+            found += [
+                diagnosis(
+                    "subnet",
+                    tuple(sorted(names, key=natural_key)),
+                    f"subnet {subnet} of network {network.spec.annotations.name} overlaps the route to {route}",
+                    f"tasks cannot reach hosts in {route if route.prefixlen > subnet.prefixlen else subnet}",
+                    _subnet_advice(network, str(subnet)),
+                )
+                for route, names in routes.items()
+                if route.overlaps(subnet)
+            ]
+    return found
+
+
+def _subnet_advice(network: Network, subnet: str) -> str:
+    again = "remove its stack and deploy it again" if network.stack_id else "remove the network and create it again"
+    is_chosen_by_user = any(pool.subnet == subnet for pool in network.spec.ipam.pools)
+    return f"{again} with another subnet" if is_chosen_by_user else f"{again}: the new subnet avoids all routes"
+
+
+def known_route_problems(snapshot: Snapshot) -> Iterator[Diagnosis]:
+    """Yields the problems of routes that `orch status` shows too, without their consequences."""
+    for problem in route_problems(snapshot):
+        if not problem.caused_by:
+            yield Diagnosis(**asdict(problem), subject="routes", names=(problem.name,))
+
+
+def failing_routes(routes: list[ServiceRoute], traffic: list[RouteTraffic]) -> Iterator[Diagnosis]:
+    """Yields a problem for each route whose requests have all failed, or all its recent ones."""
+    totals = {(each.host, each.path): each.total for each in traffic}
+    for each in routes:
+        total = totals.get((each.route.host, each.route.path), Traffic())
+        if 0 < total.requests <= total.errors or 0 < total.requests_per_second <= total.errors_per_second:
+            name = each.service.spec.annotations.name
+            advice = f"check that it listens on {each.target}, and not only on 127.0.0.1; see orch logs {name}"
+            yield diagnosis("routes", (name,), f"the last requests to {each.name} failed", "", advice, kind="service")
