@@ -52,5 +52,7 @@ def archive_output(path: str, *, durable: bool) -> Iterator[BinaryIO]:
                 sys.stdout.buffer.flush()
             with contextlib.suppress(OSError):
                 os.ftruncate(sys.stdout.fileno(), before.st_size)
-        with contextlib.nullcontext() if isinstance(error, BrokenPipeError) else path_errors("write the archive"):
+        if isinstance(error, BrokenPipeError):
+            raise  # `main` exits silently when the reader has gone
+        with path_errors("write the archive"):
             raise

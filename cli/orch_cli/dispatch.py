@@ -18,6 +18,13 @@ if TYPE_CHECKING:
     from orch_cli.handler import CommandHandler
 
 _HELP = ("help", "-h", "--help")
+#: The group and the command that each shortcut stands for.
+_SHORTCUTS = {
+    shortcut: (group_name, name)
+    for group_name, group in GROUPS.items()
+    for name, command in group.commands.items()
+    for shortcut in command.shortcuts
+}
 
 
 class Invocation(NamedTuple):
@@ -39,25 +46,31 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
         return EXIT_OK
     if options.help:
         words.insert(0, "help")
-    shortcuts = {
-        shortcut: (group_name, name)
-        for group_name, group in GROUPS.items()
-        for name, command in group.commands.items()
-        for shortcut in command.shortcuts
-    }
-    if len(words) > 1 and words[0] == "help" and words[1] in shortcuts:
-        words = [words[1], "--help"]
-    if not words or words[0] == "help":
-        print_help(words[1] if len(words) > 1 and words[1] in GROUPS else None)
-        return EXIT_OK if words else EXIT_ERROR
-    first, *rest = [*shortcuts[words[0]], *words[1:]] if words[0] in shortcuts else words
+    if not words:
+        print_help()
+        return EXIT_ERROR
+    if words[0] != "help":
+        return _find_command(words, options)
+    topic = words[1] if len(words) > 1 else ""
+    if topic in _SHORTCUTS:
+        return _find_command([topic, "--help"], options)
+    print_help(topic if topic in GROUPS else None)
+    return EXIT_OK
+
+
+def _find_command(words: list[str], options: argparse.Namespace) -> Invocation | int:
+    first, *rest = words
+    if first in _SHORTCUTS:
+        first, second = _SHORTCUTS[first]
+        rest.insert(0, second)
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:
-        raise _unknown(first, [*_subgroups(), *shortcuts], "orch")
+        raise _unknown(first, [*_subgroups(), *_SHORTCUTS], "orch")
     if rest and rest[0] in _subgroups(group_name):
         group_name = f"{group_name} {rest.pop(0)}"
     group = GROUPS[group_name]
-    if group.default and (not rest or rest[0].startswith("--format")):
+    omits_command = not rest or rest[0].startswith("--format")
+    if group.default and omits_command:
         rest.insert(0, group.default)
     if not rest or rest[0] in _HELP:
         print_help(group_name)
@@ -65,8 +78,9 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
     name = _canonical_name(rest[0], group.commands)
     if name is None:
         raise _unknown(rest[0], [*group.listed, *_subgroups(group_name)], f"orch {group_name}")
-    typed = " ".join(words[: len(words) - len(rest) + 1])
-    return parse(group_name, name, rest[1:], options.host, stale=options.stale, typed=typed)
+    arguments = rest[1:]
+    typed = " ".join(words[: len(words) - len(arguments)])
+    return parse(group_name, name, arguments, options.host, stale=options.stale, typed=typed)
 
 
 def _subgroups(parent: str = "") -> dict[str, str]:
@@ -88,7 +102,8 @@ def parse(
     """
     command = GROUPS[group_name].commands[name]
     handler = _load_handler(command)
-    parser = Parser(prog=f"orch {typed or f'{group_name} {name}'}", description=command.help, allow_abbrev=False)
+    typed = typed or f"{group_name} {name}"
+    parser = Parser(prog=f"orch {typed}", description=command.help, allow_abbrev=False)
     handler.configure(parser)
     try:
         arguments = parser.parse_words(list(words), options_first=handler.options_first)
@@ -96,9 +111,12 @@ def parse(
         for word in words:
             if removal := _removal(f"{group_name} {name} {word.partition('=')[0]}", EXIT_UNKNOWN_FLAG):
                 raise removal from error
-        error.status = handler.error_status if error.status == EXIT_ERROR else error.status
+        if error.status == EXIT_ERROR:
+            error.status = handler.error_status
         raise
-    arguments.host, arguments.stale, arguments.command_group = host, stale, group_name
+    arguments.host = host
+    arguments.stale = stale
+    arguments.command_group = group_name
     return Invocation(handler, arguments)
 
 
@@ -117,16 +135,19 @@ def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, 
     Returns:
         The root of the tree, and the group, name and parser of each command.
     """
-    root, leaves = global_parser(), []
+    root = global_parser()
+    leaves = []
     groups = root.add_subparsers(title="commands", metavar="COMMAND")
     subparsers = {"": groups}
     for group_name, group in GROUPS.items():
         outer, _, word = group_name.rpartition(" ")
         parent = subparsers[outer].add_parser(word, aliases=group.aliases, help=group.help)
-        commands = subparsers[group_name] = parent.add_subparsers(metavar="COMMAND")
+        commands = parent.add_subparsers(metavar="COMMAND")
+        subparsers[group_name] = commands
         for name, command in group.listed.items():
             parsers = [commands.add_parser(name, aliases=command.aliases, help=command.help)]
-            parsers += [groups.add_parser(shortcut, help=command.help) for shortcut in command.shortcuts if shortcuts]
+            if shortcuts:
+                parsers += [groups.add_parser(shortcut, help=command.help) for shortcut in command.shortcuts]
             for parser in parsers:
                 _load_handler(command).configure(parser)
                 leaves.append((group_name, name, parser))
@@ -163,7 +184,7 @@ def print_help(group_name: str | None = None) -> None:
             for command in group.commands.values()
             if command.common
         }
-        common = {"status": "", "explain": ""} | common  # where to start
+        common = {"status": "", "explain": ""} | common  # these come first, as the place to start
         groups = _subgroups()
         lines = ["Usage: orch [--host HOST|CONTEXT] [--stale] COMMAND", "", "An orchestrator for small clusters.", ""]
         lines += ["Common commands:", *_entries(common), "", "Management commands:", *_entries(groups)]

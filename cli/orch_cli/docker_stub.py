@@ -20,7 +20,8 @@ Use `orch` here, or install Docker's client, which then takes over."""
 
 def main() -> str | None:
     """Runs the command. Returns the error message if it fails."""
-    if (match := _DIAL_STDIO.fullmatch(" ".join(sys.argv[1:]))) is None:
+    match = _DIAL_STDIO.fullmatch(" ".join(sys.argv[1:]))
+    if match is None:
         return _EXPLANATION.format(command=" ".join(["docker", *sys.argv[1:2]]))
     path = (match[1] or os.environ.get("DOCKER_HOST") or "/var/run/docker.sock").removeprefix("unix://")
     with socket.socket(socket.AF_UNIX) as api:

@@ -19,26 +19,35 @@ class Parser(argparse.ArgumentParser):
 
     def parse_words(self, words: list[str], *, options_first: bool) -> argparse.Namespace:
         """Parses arguments. As in Docker, switches take ``=true`` or ``=false``, and values may start with a dash."""
-        rest, plain = list(words), []
+        rest = list(words)
+        plain = []
         switches: dict[str, bool] = {}
-        while rest and rest[0] != "--" and (rest[0].startswith("-") or not options_first):
+        while rest and rest[0] != "--":
+            if options_first and not rest[0].startswith("-"):
+                break  # any later option belongs to another program
             word = rest.pop(0)
             name, equals, value = word.partition("=")
             action = self._option_string_actions.get(name)
+            value_follows = bool(rest) and not equals
             if action is None and self._starts_with_switch(word):
-                rest[:0] = [word[:2], f"-{word[2:]}"]
-            elif action is not None and action.const is True:
+                rest[:0] = [word[:2], f"-{word[2:]}"]  # -it becomes -i -t
+            elif action is None:
+                plain.append(word)
+            elif action.const is True:  # a switch
                 try:
                     switches[action.dest] = not equals or parse_boolean(value)
                 except ValueError as error:
                     raise UsageError(f"invalid {name}", str(error), status=EXIT_UNKNOWN_FLAG) from error
-                plain += [name] if switches[action.dest] else []
-            elif action is not None and action.nargs is None and rest and not equals:
+                if switches[action.dest]:
+                    plain.append(name)
+            elif action.nargs is None and value_follows:
                 value = rest.pop(0)
+                # argparse would take a separate value with a dash for another option.
                 plain += [f"{name}={value}"] if value.startswith("-") and value != "--" else [name, value]
             else:
                 plain.append(word)
-        arguments = (self.parse_args if options_first else self.parse_intermixed_args)(plain + rest)
+        parse = self.parse_args if options_first else self.parse_intermixed_args
+        arguments = parse(plain + rest)
         vars(arguments).update(switches)
         return arguments
 
@@ -49,13 +58,17 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Raises `UsageError` instead of exiting."""
-        unknown_flag = message.startswith("unrecognized arguments: -") or "expected one argument" in message
         raise UsageError(
             f"invalid arguments for `{self.prog}`",
             message,
             f"see `{self.prog} --help`",
-            status=EXIT_UNKNOWN_FLAG if unknown_flag else EXIT_ERROR,
+            status=EXIT_UNKNOWN_FLAG if _is_about_a_flag(message) else EXIT_ERROR,
         )
+
+
+def _is_about_a_flag(message: str) -> bool:
+    """Recognises an unknown flag or a missing value. argparse reports its errors only as text."""
+    return message.startswith("unrecognized arguments: -") or "expected one argument" in message
 
 
 def global_parser() -> Parser:

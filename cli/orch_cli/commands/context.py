@@ -107,7 +107,8 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 def _run_create(arguments: argparse.Namespace) -> int:
     context = Context(arguments.name, tuple(arguments.endpoint), description=arguments.description)
     files = (arguments.cert, arguments.key, arguments.ca)
-    if any(files) if context.ssh_url else not all(files):
+    has_right_files = not any(files) if context.ssh_url else all(files)
+    if not has_right_files:
         why = "a TCP address needs --cert, --key and --ca, and an ssh address takes none of them"
         raise UsageError(f"cannot create the context {context.name}", why, "see `orch context create --help`")
     if context.ssh_url:
@@ -123,7 +124,9 @@ def _run_create(arguments: argparse.Namespace) -> int:
 
 
 def _save(context: Context, *, replace: bool) -> int:
-    if not (user := context.ssh_url):
+    if context.ssh_url:
+        user = context.ssh_url
+    else:
         identity = _identity(context)  # checks that the key, certificate and roots match
         context = dataclasses.replace(context, expires_at_unix_ms=identity.facts.not_after_unix_ms)
         user = f"{identity.name} of cluster {identity.cluster_id}"
@@ -173,7 +176,8 @@ def _configure_names(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_rm(arguments: argparse.Namespace) -> int:
-    store, status = ContextStore(), EXIT_OK
+    store = ContextStore()
+    status = EXIT_OK
     for name in arguments.names:
         try:
             store.remove(name)
@@ -251,7 +255,8 @@ def _run_docker_env(arguments: argparse.Namespace) -> int:
     }
     try:
         for path, text in files.items():
-            if not arguments.replace and path.exists() and path.read_bytes() != text.encode():
+            is_in_the_way = not arguments.replace and path.exists() and path.read_bytes() != text.encode()
+            if is_in_the_way:
                 raise UsageError(f"cannot write {path}", "it already exists", "use --replace or another directory")
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path, text in files.items():

@@ -16,7 +16,7 @@ from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
 from orch_model.events import describe_event
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_DETAIL, AuditRecord, ClusterEvent, EventLevel
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_DETAIL, AuditRecord, ClusterEvent, EventLevel, Filter
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
 from orch_support.clock import now_unix_ms
 
@@ -96,7 +96,8 @@ class _Story:
         if event.kind != OBJECT_KIND_TASK or event.timestamp_unix_ms >= self._fold_until_unix_ms:
             self.print_repeats()
         elif key in self._repeats:
-            self._repeats[key] = self._repeats[key][0] + 1, event
+            count, _ = self._repeats[key]
+            self._repeats[key] = count + 1, event
             return
         else:
             self._repeats[key] = 0, event
@@ -128,9 +129,13 @@ async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int, unt
         ):
             is_complete = not page.missing_managers
             for record in page.records:
-                if all(any(value in getattr(record, each.key) for value in each.values) for each in filters):
+                if all(_matches(record, each) for each in filters):
                     print(_as_text(record) if arguments.format == "text" else render(_fields(record)), flush=True)
     return EXIT_OK if is_complete else EXIT_ERROR
+
+
+def _matches(record: AuditRecord, wanted: Filter) -> bool:
+    return any(value in getattr(record, wanted.key) for value in wanted.values)
 
 
 def _fields(record: AuditRecord) -> dict[str, object]:
@@ -142,8 +147,10 @@ def _fields(record: AuditRecord) -> dict[str, object]:
 def _as_text(record: AuditRecord) -> str:
     """Formats a record as a sentence: who did what, and how it ended."""
     caller = f"{record.caller} from {record.address}" if record.address not in ("", "unix") else record.caller
-    outcome = f"denied, {record.reason}" if record.decision == "denied" else _OUTCOMES.get(record.outcome, "")
-    outcome = outcome or f"failed, {record.outcome.lower().replace('_', ' ')}"
+    if record.decision == "denied":
+        outcome = f"denied, {record.reason}"
+    else:
+        outcome = _OUTCOMES.get(record.outcome, f"failed, {record.outcome.lower().replace('_', ' ')}")
     privileges = f" (privileges: {', '.join(record.privileges)})" if record.privileges else ""
     return f"{format_time(record.timestamp_unix_ms)} {caller}: {record.action}: {outcome}{privileges}"
 

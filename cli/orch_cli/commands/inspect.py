@@ -65,7 +65,9 @@ class ObjectInspector:
 
     def __init__(self, cluster: Client, node: str, *, docker_form: bool, is_stale: bool = False) -> None:
         self._is_stale = is_stale
-        self._cluster, self._node, self._docker_form = cluster, node, docker_form
+        self._cluster = cluster
+        self._node = node
+        self._docker_form = docker_form
         self._lists: dict[str, dict[str, Any]] = {}
 
     async def search(self, kinds: Sequence[str], reference: str) -> list[InspectedObject]:
@@ -84,14 +86,18 @@ class ObjectInspector:
             if found[0].is_exact:
                 return found
             # A container is also found as a service.
-            inexact.setdefault(found[0].value.get("service_id") or found[0].value["id"], (kind, found))
+            object_id = found[0].value.get("service_id") or found[0].value["id"]
+            inexact.setdefault(object_id, (kind, found))
         if len(inexact) > 1 and len(reference) >= SHORTEST_PREFIX:
             why = f"it is ambiguous: it matches a {' and a '.join(kind for kind, _ in inexact.values())}"
             raise InvalidArgument(f"cannot find '{reference}'", why, "use the full name or ID, or --type")
-        if inexact and not failure:
-            return next(iter(inexact.values()))[1]
+        if failure:
+            raise failure
+        if inexact:
+            _, first = next(iter(inexact.values()))
+            return first
         advice = "list them with orch ps -a, orch service ls or orch images"
-        raise failure or NotFound(f"cannot find '{reference}'", "no object has this name or ID", advice)
+        raise NotFound(f"cannot find '{reference}'", "no object has this name or ID", advice)
 
     async def describe(self, kind: str, reference: str) -> list[InspectedObject]:
         """Returns an object, or each variant of an image or volume. Raises `OrchError` if there is none."""
@@ -102,13 +108,15 @@ class ObjectInspector:
         if kind == "network":
             return [await self._network(reference)]
         item = await self._handle(kind).get(reference)
-        value, document = to_json(item), {}
+        value = to_json(item)
+        document = {}
         if isinstance(item, Node) and not self._is_stale:
             value |= await self._node_volumes(item)
         if self._docker_form:
             document = await self._document(item)
             if kind == "container":  # Templates see the task's fields too.
-                value, document = value | document, await self._container(item)
+                value = value | document
+                document = await self._container(item)
         return [InspectedObject(value, document, reference in _full_names(item))]
 
     def _handle(self, kind: str) -> Objects[Any]:
@@ -133,15 +141,18 @@ class ObjectInspector:
         node = (await self._all("node")).get(task.node_id)
         facts = NodeFacts.of(node) if node else NodeFacts(task.node_id, "")
         networks = {key: as_shown(each, "") for key, each in (await self._all("network")).items()}
-        spec, image = task.spec.container, Document(None)
+        spec = task.spec.container
+        image = Document(None)
         with suppress(OrchError):  # The image was removed, or the node is down.
-            image = Document((await self._images(spec.image_digest or spec.image, task.node_id))[0].value)
+            variants = await self._images(spec.image_digest or spec.image, task.node_id)
+            image = Document(variants[0].value)
         config = image.child("config").child("config")
         return DescribedContainer(task, facts, networks, image.text("id"), config).details()
 
     async def _network(self, reference: str) -> InspectedObject:
         network = await self._cluster.networks.get(reference)
-        services, tasks = await self._all("service"), await self._all("task")
+        services = await self._all("service")
+        tasks = await self._all("task")
         nodes = {key: node.description.hostname for key, node in (await self._all("node")).items()}
         value = to_json(network) | {"services": members(network.id, [*services.values()], [*tasks.values()], nodes)}
         return InspectedObject(value, network_document(network), reference in _full_names(network))
@@ -181,7 +192,7 @@ def _full_names(item: Any) -> tuple[str, ...]:
         return *names.ids, *names.full
     if isinstance(item, Node):
         return item.id, item.spec.annotations.name, item.description.hostname
-    return item.id, getattr(item, "spec", item).annotations.name
+    return item.id, getattr(item, "spec", item).annotations.name  # a stack has no spec of its own
 
 
 def _handler(metavar: str, text: str = "name, ID or ID prefix", *, on_nodes: bool = False) -> CommandHandler:

@@ -110,14 +110,16 @@ async def _run_history(arguments: argparse.Namespace) -> int:
         job = await cluster.jobs.get(arguments.reference)
         name = job.service.spec.annotations.name
         if arguments.logs is not None:
-            if not (tasks := _tasks_of(job, JobRun(number=arguments.logs))):
+            tasks = _tasks_of(job, JobRun(number=arguments.logs))
+            if not tasks:
                 why = "it has started no program, or is no longer kept"
                 raise CliError(f"run {arguments.logs} of {name} has no logs", why, f"see `orch job history {name}`")
             for task in tasks:
                 await _print_logs(cluster, job, task)
             return EXIT_OK
     print_listing(_RUNS, _RUNS.rows(_ListedRun(job, run) for run in reversed(job.runs)), arguments)
-    if is_scheduled(job.service) and arguments.format == "table" and not arguments.quiet:
+    is_table = arguments.format == "table" and not arguments.quiet
+    if is_scheduled(job.service) and is_table:
         sys.stdout.flush()
         note(f"{name}: {describe_schedule(job.service)}")
     return EXIT_OK
@@ -131,7 +133,8 @@ async def _print_logs(cluster: orch.Client, job: orch.Job, task: Task, *, follow
     async with aclosing(cluster.tasks.log_batches(task.id, follow=follow)) as batches:
         async for batch in batches:
             for line in batch:
-                (out if line.stream == "stdout" else err).write(line)
+                writer = out if line.stream == "stdout" else err
+                writer.write(line)
             sys.stdout.flush()
             sys.stderr.flush()
     out.end_line()
@@ -146,16 +149,20 @@ def _configure_run(parser: argparse.ArgumentParser) -> None:
 async def _run_run(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
         service = await cluster.jobs.run(arguments.reference)
-        name, shown = service.spec.annotations.name, set[str]()
+        name = service.spec.annotations.name
+        shown_waits: set[str] = set()
+        shown_tasks: set[str] = set()
         note(f"{name}: run {service.spec_version} has started")
         if arguments.detach:
             return EXIT_OK
         async for run, job in cluster.jobs.follow(service):
-            for wait in {task.status.message for task in job.tasks if is_unplaced(task)} - shown:
-                shown.add(wait)
+            for wait in {task.status.message for task in job.tasks if is_unplaced(task)} - shown_waits:
+                shown_waits.add(wait)
                 note(f"{name}: {wait}")
-            for task in (task for task in _tasks_of(job, run) if task.id not in shown):
-                shown.add(task.id)
+            for task in _tasks_of(job, run):
+                if task.id in shown_tasks:
+                    continue
+                shown_tasks.add(task.id)
                 await _print_logs(cluster, job, task, follow=task.status.state <= TASK_STATE_RUNNING)
     if run.outcome != RUN_OUTCOME_SUCCEEDED:
         raise CliError(f"{name}: {describe_run(run)}", "", f"see `orch explain {name}`")

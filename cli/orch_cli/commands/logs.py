@@ -14,6 +14,7 @@ from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
+from orch_cli.output.listing import short_id
 from orch_cli.output.services import note_idle
 from orch_docker.documents import timestamp
 from orch_proto.node_pb2 import LogLine
@@ -81,7 +82,8 @@ async def _run(arguments: argparse.Namespace) -> int:
                 async for batch in batches:
                     is_empty = is_empty and not batch
                     for line in batch:
-                        (out if line.stream == "stdout" else err).write(line)
+                        writer = out if line.stream == "stdout" else err
+                        writer.write(line)
                     sys.stdout.flush()
                     sys.stderr.flush()
             if is_empty and arguments.targets:
@@ -129,7 +131,8 @@ class LineWriter:
 
     def end_line(self) -> None:
         """Terminates an incomplete line, unless raw output was requested."""
-        if self._unfinished and (self._arguments.timestamps or not self._arguments.raw):
+        has_headings = self._arguments.timestamps or not self._arguments.raw
+        if self._unfinished and has_headings:
             self._file.write(b"\n")
         self._unfinished = None
 
@@ -142,10 +145,13 @@ class LineWriter:
 
 def _prefix(line: LogLine, arguments: argparse.Namespace, *, colour: bool) -> str:
     name = f"{line.service_name}.{line.slot or line.node_id}"
-    task = "" if arguments.no_task_ids else f".{line.task_id if arguments.no_trunc else line.task_id[:12]}"
+    task = "" if arguments.no_task_ids else f".{short_id(line.task_id, full=arguments.no_trunc)}"
     text = escape_line(f"{name}{task}@{line.node_hostname or line.node_id}")
+    if not colour:
+        return text
     # Derived from the name, so that a task keeps its colour.
-    return f"\x1b[{_COLOURS[sum(name.encode()) % len(_COLOURS)]}m{text}\x1b[0m" if colour else text
+    code = _COLOURS[sum(name.encode()) % len(_COLOURS)]
+    return f"\x1b[{code}m{text}\x1b[0m"
 
 
 LOGS: Final = CommandHandler(_configure, _run)

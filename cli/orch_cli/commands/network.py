@@ -104,7 +104,7 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 def _take_mtu(options: dict[str, str]) -> int:
-    found = [value for name in ("mtu", MTU_OPTION) if (value := options.pop(name, None)) is not None]
+    found = [options.pop(name) for name in ("mtu", MTU_OPTION) if name in options]
     if not found:
         return 0
     minimum, maximum = defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX

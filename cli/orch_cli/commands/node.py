@@ -71,7 +71,8 @@ NODE_FILTERS: Final = ("id", "name", "label", "membership", "role")
 async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, NODE_FILTERS)
     async with connect(arguments) as cluster:
-        nodes, info = await cluster.nodes.list(*filters), await cluster.cluster.info()
+        nodes = await cluster.nodes.list(*filters)
+        info = await cluster.cluster.info()
     rows = NODES.rows(_ListedNode(node, is_self=node.id == info.node_id) for node in nodes)
     listing = NODES.also_showing("Problems") if any(row["Problems"] for row in rows) else NODES
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Hostname"])), arguments)
@@ -123,7 +124,8 @@ def _add_force(parser: argparse.ArgumentParser) -> None:
 
 async def _run_update(arguments: argparse.Namespace) -> int:
     labels = parse_pairs(arguments.label_add, "label")
-    if not (arguments.availability or labels or arguments.hostname or arguments.label_rm):
+    has_options = arguments.availability or labels or arguments.hostname or arguments.label_rm
+    if not has_options:
         raise UsageError("nothing to change", "no options were given", "see `orch node update --help`")
 
     def edit(spec: NodeSpec) -> None:
@@ -197,8 +199,9 @@ async def _set_roles(arguments: argparse.Namespace, *, role: str) -> int:
         change = cluster.nodes.promote if role == "manager" else cluster.nodes.demote
 
         async def handle(reference: str) -> None:
-            if result := await change(reference):
-                last_warnings[:] = result.warnings or last_warnings
+            result = await change(reference)
+            if result and result.warnings:
+                last_warnings[:] = result.warnings
             print(f"Node {reference} will become a {role}." if result else f"Node {reference} is already a {role}.")
 
         status = await for_each(arguments.references, handle)

@@ -62,11 +62,12 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
 async def _run_add(arguments: argparse.Namespace) -> int:
     destinations = list(dict.fromkeys(arguments.destinations))
     for destination in destinations:
-        ssh_command(destination)
+        ssh_command(destination)  # refuses an invalid one before any login
     async with connect(arguments) as cluster, AsyncExitStack() as logins:
         addition = _Addition(cluster, await cluster.cluster.join_tokens(), arguments.role, arguments.availability)
         for node in filter(is_manager, await cluster.nodes.list()):
-            if (running := node.description.engine.version) not in ("", VERSION):
+            running = node.description.engine.version
+            if running not in ("", VERSION):
                 why = f"this is orch {VERSION}, but manager {node.description.hostname} runs {running}"
                 raise CliError("cannot add nodes", why, "use that version, or run `orch node upgrade` with the newer")
         shells: list[RootShell] = []
@@ -81,7 +82,8 @@ async def _run_add(arguments: argparse.Namespace) -> int:
         ready = [shell.name for shell, result in zip(shells, results, strict=True) if result.result()]
         if arguments.role == "manager":
             warn(*(await cluster.cluster.info()).warnings)
-    if (failed := [each for each in destinations if each not in ready]) and len(destinations) > 1:
+    failed = [each for each in destinations if each not in ready]
+    if failed and len(destinations) > 1:
         raise CliError(f"{len(failed)} of {len(destinations)} hosts failed", ", ".join(failed))
     return EXIT_ERROR if failed else EXIT_OK
 
@@ -124,16 +126,19 @@ class _Addition:
             warn(f"{destination} says that it is {name}; if that is right, record it for upgrades: {command}")
 
     def _claim(self, shell: RootShell, hostname: str) -> None:
-        if (other := self._names.setdefault(hostname.casefold(), shell.name)) != shell.name:
+        other = self._names.setdefault(hostname.casefold(), shell.name)
+        if other != shell.name:
             why = f"{other} has the host name {hostname} too"
             raise CliError(f"cannot add {shell.name}", why, "rename one with hostnamectl")
 
     async def _join(self, shell: RootShell) -> tuple[Node, bool]:
         """Returns the node that the host says it is, and whether that node has just joined under its name."""
-        cluster, what = self._cluster, f"cannot add {shell.name}"
+        cluster = self._cluster
+        what = f"cannot add {shell.name}"
         report(shell, "checking")
         facts = await read_facts(shell, self._tokens.manager_addresses)
-        cluster_id, nodes = (await cluster.cluster.get()).id, await cluster.nodes.list()
+        cluster_id = (await cluster.cluster.get()).id
+        nodes = await cluster.nodes.list()
         refuse(what, decisions.joining_refusals(facts, VERSION, cluster_id, nodes))
         if facts.daemon.cluster_id:
             report(shell, "already in this cluster")
@@ -176,49 +181,82 @@ def _configure_upgrade(parser: argparse.ArgumentParser) -> None:
 async def _run_upgrade(arguments: argparse.Namespace) -> int:
     own_id = await _own_node_id()
     async with connect(arguments) as cluster, AsyncExitStack() as logins:
-        shells: dict[str, RootShell] = {}
-
-        async def pending() -> list[Node]:
-            nodes, info = await settled_view(cluster)
-            allowed = {"skip_down": arguments.skip_down, "force": arguments.force}
-            refuse("cannot upgrade the cluster", decisions.upgrade_refusals(nodes, info, VERSION, **allowed))
-            return decisions.upgrade_order(nodes, info, VERSION, own_id)
-
-        async def check(node: Node, destination: str) -> None:
-            shell = shells[node.id] = await logins.enter_async_context(root_shell(destination))
-            facts, name = await read_facts(shell), node.description.hostname
-            if facts.daemon.node_id != node.id:
-                why = f"its daemon does not answer on {shell.name}"
-                raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh, or reinstall it")
-            refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
-            report(shell, f"{name} ({node_role(node)}) is to go from {node.description.engine.version} to {VERSION}")
-
-        plan = await pending()
+        upgrade = _Upgrade(cluster, logins, own_id, skip_down=arguments.skip_down, force=arguments.force)
+        plan = await upgrade.pending()
         await print_conversion(cluster)
-        destinations = {own_id: ""}
+        destinations = {own_id: ""}  # this host needs no ssh
         for name, destination in parse_pairs(arguments.ssh, "destination").items():
-            ssh_command(destination)
-            destinations[(await cluster.nodes.get(name)).id] = destination
+            ssh_command(destination)  # refuses an invalid one before any login
+            named = await cluster.nodes.get(name)
+            destinations[named.id] = destination
         destinations = decisions.ssh_destinations(plan, destinations)
-        if not all([await _succeeds(check(node, destinations[node.id])) for node in plan]):
+        checks = [await _succeeds(upgrade.check(node, destinations[node.id])) for node in plan]
+        if not all(checks):
             raise CliError("no node was upgraded")
-        # The cluster is judged again before each node: another may have failed, or become the leader.
-        while not arguments.dry_run and (plan := [node for node in await pending() if node.id in shells]):
-            node, shell = plan[0], shells.pop(plan[0].id)
-            if not is_manager(node):
-                await wait_until_converted(cluster)
-            await install(shell, await cluster.cluster.unlock_key() if is_manager(node) else "")
-            await wait_until_ready(cluster, shell, node.id, version=VERSION, steady_s=_STEADY_S)
-            report(shell, f"{node.description.hostname} is ready")
-            refuse("stopped the upgrade", decisions.restart_refusals(node, await cluster.nodes.get(node.id)))
         if not arguments.dry_run:
-            await wait_until_converted(cluster)
+            await upgrade.run()
         others = [node for node in await cluster.nodes.list() if node.description.engine.version != VERSION]
     if not others:
         print(f"All nodes run orch {VERSION}.")
     elif not arguments.dry_run:
         warn(f"these nodes do not run {VERSION}: {', '.join(node.description.hostname for node in others)}")
     return EXIT_OK
+
+
+class _Upgrade:
+    """Checks all nodes first, and then upgrades them one at a time."""
+
+    def __init__(
+        self, cluster: orch.Client, logins: AsyncExitStack, own_id: str, *, skip_down: bool, force: bool
+    ) -> None:
+        self._cluster = cluster
+        self._logins = logins
+        self._own_id = own_id
+        self._skip_down = skip_down
+        self._force = force
+        #: The shells of the nodes that were checked and are not upgraded yet, by node ID.
+        self._shells: dict[str, RootShell] = {}
+
+    async def pending(self) -> list[Node]:
+        """Returns the nodes that need the upgrade, in order. Raises `CliError` if it is not safe to go on."""
+        nodes, info = await settled_view(self._cluster)
+        refusals = decisions.upgrade_refusals(nodes, info, VERSION, skip_down=self._skip_down, force=self._force)
+        refuse("cannot upgrade the cluster", refusals)
+        return decisions.upgrade_order(nodes, info, VERSION, self._own_id)
+
+    async def check(self, node: Node, destination: str) -> None:
+        """Logs in to a node. Raises `CliError` if it cannot be upgraded."""
+        shell = await self._logins.enter_async_context(root_shell(destination))
+        self._shells[node.id] = shell
+        facts = await read_facts(shell)
+        name = node.description.hostname
+        if facts.daemon.node_id != node.id:
+            why = f"its daemon does not answer on {shell.name}"
+            raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh, or reinstall it")
+        refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
+        report(shell, f"{name} ({node_role(node)}) is to go from {node.description.engine.version} to {VERSION}")
+
+    async def run(self) -> None:
+        """Upgrades the nodes that were checked."""
+        cluster = self._cluster
+        while node := await self._next_node():
+            shell = self._shells.pop(node.id)
+            if is_manager(node):
+                await install(shell, await cluster.cluster.unlock_key())
+            else:
+                await wait_until_converted(cluster)
+                await install(shell)
+            await wait_until_ready(cluster, shell, node.id, version=VERSION, steady_s=_STEADY_S)
+            report(shell, f"{node.description.hostname} is ready")
+            refuse("stopped the upgrade", decisions.restart_refusals(node, await cluster.nodes.get(node.id)))
+        await wait_until_converted(cluster)
+
+    async def _next_node(self) -> Node | None:
+        # The cluster is judged again before each node: another may have failed, or become the leader.
+        for node in await self.pending():
+            if node.id in self._shells:
+                return node
+        return None
 
 
 async def _own_node_id() -> str:

@@ -29,8 +29,10 @@ async def _run(arguments: argparse.Namespace) -> int:
         if not plan.moves:
             print("Nothing to move: the tasks are spread as evenly as they can be.")
             return EXIT_OK
-        verb = "Would move" if arguments.dry_run else "Moving"
-        verb = "An earlier rebalance is still moving" if plan.was_in_progress else verb
+        if plan.was_in_progress:
+            verb = "An earlier rebalance is still moving"
+        else:
+            verb = "Would move" if arguments.dry_run else "Moving"
         rows = [(each.task_name, each.from_node_name, each.move.node_name, each.move.reason) for each in plan.moves]
         print(f"{verb} {counted(len(rows), 'task')}:")
         print(*table_lines(("TASK", "FROM", "TO", "BECAUSE"), rows), sep="\n", flush=True)

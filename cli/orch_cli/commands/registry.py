@@ -56,7 +56,8 @@ def _registry(arguments: argparse.Namespace, verb: str, *, has_owner: bool = Fal
         UsageError: the name is invalid, or ``--cluster`` is missing.
     """
     name = str(arguments.registry).removeprefix("https://").removeprefix("http://").rstrip("/")
-    if not name or "/" in name or any(character.isspace() for character in name):
+    is_host = bool(name) and "/" not in name and not any(character.isspace() for character in name)
+    if not is_host:
         raise UsageError(
             f"{arguments.registry!r} is not a valid registry", "expected a host name", "use HOST or HOST:PORT"
         )

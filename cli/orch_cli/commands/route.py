@@ -62,7 +62,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     hosts = {host.lower() for each in filters if each.key == "host" for host in each.values}
     async with connect(arguments) as cluster:
         of_services = [each for each in filters if each.key != "host"]
-        routes, counts = await cluster.routes.list(*of_services), await cluster.services.task_counts(*of_services)
+        routes = await cluster.routes.list(*of_services)
+        counts = await cluster.services.task_counts(*of_services)
     listed = (_CountedRoute(each, counts[each.service.id]) for each in routes if not hosts or each.route.host in hosts)
     rows = _ROUTES.rows(listed, no_trunc=arguments.no_trunc or arguments.format != "table")
     print_listing(_ROUTES, rows, arguments)

@@ -67,7 +67,8 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 async def _run_create(arguments: argparse.Namespace) -> int:
     """Creates a secret or config and prints its ID."""
     limit = defaults.SECRET_BYTES if arguments.command_group == "secret" else defaults.CONFIG_BYTES
-    data, labels = read_data(arguments.file, limit), parse_pairs(arguments.label, "label")
+    data = read_data(arguments.file, limit)
+    labels = parse_pairs(arguments.label, "label")
     async with connect(arguments) as cluster:
         created = await _objects(cluster, arguments).create(
             arguments.name, data, labels=labels, templated=bool(arguments.template_driver)

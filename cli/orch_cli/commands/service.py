@@ -57,14 +57,19 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             listed = await cluster.tasks.list(*filters, brief=True, service=identifiers)
             tasks = [task for task in listed if task.service_id in identifiers]
         print_tasks(tasks, await cluster.nodes.by_id(task.node_id for task in tasks), arguments, services=found)
-        note_idle(() if arguments.quiet else found)
-        for service in () if arguments.quiet else filter(has_canary, found):
-            if table := await canary_table(cluster, service):
-                canary = service.spec.canary
-                share = f", set to {canary.traffic * 100:g}% of the requests" * canary.HasField("traffic")
-                sys.stdout.flush()
-                note("\n".join([f"\n{service.spec.annotations.name} has a canary{share}:", *table]))
+        if not arguments.quiet:
+            note_idle(found)
+            for service in filter(has_canary, found):
+                await _note_canary(cluster, service)
     return status
+
+
+async def _note_canary(cluster: orch.Client, service: Service) -> None:
+    if table := await canary_table(cluster, service):
+        canary = service.spec.canary
+        share = f", set to {canary.traffic * 100:g}% of the requests" if canary.HasField("traffic") else ""
+        sys.stdout.flush()
+        note("\n".join([f"\n{service.spec.annotations.name} has a canary{share}:", *table]))
 
 
 # ---- scale -------------------------------------------------------------------------------------------
@@ -83,8 +88,8 @@ def parse_scales(texts: list[str]) -> dict[str, int]:
     """
     result = {}
     for text in texts:
-        name, equals, count = text.rpartition("=")
-        if not equals or not name or not is_decimal(count):
+        name, _, count = text.rpartition("=")
+        if not name or not is_decimal(count):
             raise UsageError(f"invalid argument {text!r}", "expected SERVICE=REPLICAS", "for example shop_web=5")
         if int(count) > defaults.MAX_REPLICAS:
             raise UsageError(f"cannot scale {name} to {count}", f"at most {defaults.MAX_REPLICAS} tasks per service")
@@ -122,9 +127,17 @@ def _configure_rollback(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--run-jobs", action="store_true", help="run a restored job or one-shot task again")
 
 
+def _restart_text(service: Service) -> str:
+    run = active_run(service) if is_scheduled(service) else None
+    if run is None:
+        return "is restarting"
+    return f"has started run {run.number}: `orch job history {service.spec.annotations.name}` shows how it ends"
+
+
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Rolls services back or restarts their tasks, as a rolling update."""
-    waiter, services = Waiter(arguments), list[Service]()
+    waiter = Waiter(arguments)
+    services: list[Service] = []
     async with connect(arguments, waiter.on_notice) as cluster:
 
         async def change(reference: str) -> None:
@@ -134,15 +147,13 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
                 changed = await cluster.services.restart(reference)
             warn(*changed.warnings)
             services.append(changed.value)
-            verb = "is rolling back to its previous version" if rollback else "is restarting"
-            name = changed.value.spec.annotations.name
-            if not rollback and is_scheduled(changed.value) and (run := active_run(changed.value)):
-                verb = f"has started run {run.number}: `orch job history {name}` shows how it ends"
-            print(f"{name} {verb}", flush=True)
+            verb = "is rolling back to its previous version" if rollback else _restart_text(changed.value)
+            print(f"{changed.value.spec.annotations.name} {verb}", flush=True)
 
         failed = await for_each(arguments.references, change)
         status = await waiter.wait_for_services(cluster, services, rolling_back=rollback)
-        if rollback and services and not status:
+        has_rolled_back = rollback and bool(services) and status == EXIT_OK
+        if has_rolled_back:
             status = await waiter.wait_for_routes(cluster, services)
         return failed or status
 
@@ -162,7 +173,8 @@ async def _run_pause(arguments: argparse.Namespace) -> int:
 
 
 async def _run_resume(arguments: argparse.Namespace) -> int:
-    waiter, services = Waiter(arguments), list[Service]()
+    waiter = Waiter(arguments)
+    services: list[Service] = []
     async with connect(arguments, waiter.on_notice) as cluster:
 
         async def resume(reference: str) -> None:
@@ -214,7 +226,8 @@ async def _run_promote(arguments: argparse.Namespace) -> int:
 
 
 async def _run_promote_stack(arguments: argparse.Namespace) -> int:
-    waiter, name = Waiter(arguments), arguments.stack
+    waiter = Waiter(arguments)
+    name = arguments.stack
     async with connect(arguments, waiter.on_notice) as cluster:
         stack = await cluster.stacks.get(name)
         services = await cluster.services.list(stack=stack.annotations.name)

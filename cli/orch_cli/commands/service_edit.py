@@ -9,7 +9,7 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import UsageError, note, warn
+from orch_cli.errors import EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import set_default_monitor
 from orch_cli.output.plan import grant_lines
@@ -63,7 +63,9 @@ async def _run_create(arguments: argparse.Namespace) -> int:
         _print_grants(created.value, ())
         _print_result(created.value.id, [*warnings, *created.warnings], arguments)
         status = await waiter.wait_for_services(cluster, [created.value])
-        return status or await waiter.wait_for_routes(cluster, [created.value])
+        if status != EXIT_OK:
+            return status
+        return await waiter.wait_for_routes(cluster, [created.value])
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
@@ -79,7 +81,9 @@ async def _run_update(arguments: argparse.Namespace) -> int:
         _print_grants(updated.value, before)
         _print_result(updated.value.spec.annotations.name, updated.warnings, arguments)
         status = await waiter.wait_for_services(cluster, [updated.value], rolling_back=arguments.rollback)
-        return status or await waiter.wait_for_routes(cluster, [updated.value])
+        if status != EXIT_OK:
+            return status
+        return await waiter.wait_for_routes(cluster, [updated.value])
 
 
 async def _apply_flags(

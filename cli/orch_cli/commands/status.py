@@ -41,12 +41,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
         async with connect(arguments) as cluster:
             snapshot = await cluster.cluster.snapshot()
             problems = await cluster.cluster.status(arguments.stack, snapshot=snapshot)
-            tables = {
-                each.spec.annotations.name: [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, each)
-                for each in snapshot.services.values()
-                if awaits_promotion(each) and not promotion_refusal(each) and not each.rolls_with_pod
-                if arguments.stack in ("", snapshot.stack_name(each))
-            }
+            tables = await _canary_tables(cluster, snapshot, arguments.stack)
     except orch.OrchError as error:
         if arguments.format == "json":
             print(json.dumps({"status": _STATUSES[_UNKNOWN], "error": str(error), "problems": []}))
@@ -57,8 +52,10 @@ async def _run_status(arguments: argparse.Namespace) -> int:
     status = max((int(each.severity) for each in problems), default=0)
     canaries = sorted(tables)
     if arguments.format == "json":
-        document = {"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}
-        print(json.dumps(document | ({"awaiting_promotion": canaries} if canaries else {}), ensure_ascii=False))
+        document: dict[str, object] = {"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}
+        if canaries:
+            document["awaiting_promotion"] = canaries
+        print(json.dumps(document, ensure_ascii=False))
         return status
     if problems:
         roots = [each for each in problems if not each.caused_by]
@@ -66,10 +63,22 @@ async def _run_status(arguments: argparse.Namespace) -> int:
         print(f"{counted(len(roots), 'problem')} {need} attention.")
         print_problems(problems)
     else:
-        print(f"All is well{f' with {arguments.stack}' if arguments.stack else ''}.")
+        print(f"All is well with {arguments.stack}." if arguments.stack else "All is well.")
     for name in canaries:
         print(f"\nThe canary of {name} awaits promotion: {next_steps(name)}.", *tables[name], sep="\n")
     return status
+
+
+async def _canary_tables(cluster: orch.Client, snapshot: orch.Snapshot, stack: str) -> dict[str, list[str]]:
+    """Returns the `canary_table` of each service that the user can promote, by its name."""
+    tables = {}
+    for service in snapshot.services.values():
+        can_promote = awaits_promotion(service) and not promotion_refusal(service) and not service.rolls_with_pod
+        if can_promote and stack in ("", snapshot.stack_name(service)):
+            # Only a leader knows the canary's requests.
+            table = [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, service)
+            tables[service.spec.annotations.name] = table
+    return tables
 
 
 def _configure_explain(parser: argparse.ArgumentParser) -> None:
@@ -85,14 +94,17 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
         document = asdict(explanation) | {"steps": steps, "problems": [*map(_as_json, explanation.problems)]}
         print(json.dumps(document, ensure_ascii=False))
         return EXIT_OK
-    lines = [f"{explanation.kind.capitalize()} {explanation.name} {explanation.state}.", ""]
-    shown = {each.output for each in explanation.problems}
+    lines = [f"{explanation.kind.capitalize()} {explanation.name} {explanation.state}."]
+    if explanation.steps:
+        lines.append("")
+    shown_below = {each.output for each in explanation.problems}
     for step in explanation.steps:
         left_ms = step.until_unix_ms - now_unix_ms()
         until = f" until {format_time(step.until_unix_ms)} (in {duration(left_ms)})" if step.until_unix_ms else ""
         lines.append(f"{format_time(step.time_unix_ms) or 'now':<22}{step.text}{until}")
-        lines += [" " * 22 + line for line in _last_lines(step.output) if step.output not in shown]
-    print(*map(escape_line, lines if explanation.steps else lines[:1]), sep="\n")
+        if step.output not in shown_below:
+            lines += [" " * 22 + line for line in _last_lines(step.output)]
+    print(*map(escape_line, lines), sep="\n")
     print_problems(explanation.problems, f"orch explain {quote(explanation.name)}")
     return EXIT_OK
 
@@ -113,7 +125,8 @@ def print_problems(problems: Sequence[orch.ClusterProblem], own_command: str = "
     def lines(problem: orch.ClusterProblem, depth: int) -> Iterator[str]:
         margin = " " * (10 + 2 * depth)
         subject = problem.name if problem.kind == "cluster" else f"{problem.kind} {problem.name}"
-        yield f"{problem.severity.name:<10}{'  ' * (depth - 1) + '└ ' if depth else ''}{subject} {problem.summary}"
+        branch = "  " * (depth - 1) + "└ " if depth else ""
+        yield f"{problem.severity.name:<10}{branch}{subject} {problem.summary}"
         yield f"{margin}Cause:  {problem.cause}"
         for number, line in enumerate(_last_lines(problem.output)):
             yield f"{margin}{'' if number else 'Output:':<8}{line}"
@@ -128,9 +141,8 @@ def print_problems(problems: Sequence[orch.ClusterProblem], own_command: str = "
 
 
 def _last_lines(output: str) -> list[str]:
-    return [f"| {line.rstrip()}".expandtabs() for line in strip_sequences(output).split("\n") if line.strip()][
-        -_OUTPUT_LINES:
-    ]
+    lines = [line.rstrip() for line in strip_sequences(output).split("\n") if line.strip()]
+    return [f"| {line}".expandtabs() for line in lines[-_OUTPUT_LINES:]]
 
 
 STATUS: Final = CommandHandler(_configure_status, _run_status, error_status=_UNKNOWN)

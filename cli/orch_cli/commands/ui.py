@@ -37,18 +37,21 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 async def _run(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        url, code = await cluster.page.url(), await cluster.page.issue_code(arguments.user)
+        url = await cluster.page.url()
+        code = await cluster.page.issue_code(arguments.user)
     target = find_target(arguments.host)
     is_remote = not isinstance(target, str)
+    uses_certificate = not isinstance(target, str) and not target.ssh_url
     if arguments.local or arguments.port:
         url = ""
-    elif isinstance(target, str) and (playground := page.playground_of(target)):
-        url = page.start(playground)
-    elif is_remote and _is_loopback(url) and not arguments.user:
-        url = ""
+    elif isinstance(target, str):
+        if playground := page.playground_of(target):
+            url = page.start(playground)
+    elif _is_loopback(url) and not arguments.user:
+        url = ""  # this machine cannot reach a remote manager's loopback address
     if url:
         _show(url, code, arguments, "MANAGER" if is_remote else _this_machine())
-    elif not isinstance(target, str) and not target.ssh_url and arguments.user:
+    elif uses_certificate and arguments.user:
         why = "a page that runs with your certificate serves only you"
         raise CliError(f"cannot make an address for {arguments.user}", why, "use a manager's page: see orchd --ui")
     else:
@@ -75,7 +78,8 @@ def _show(url: str, code: str, arguments: argparse.Namespace, machine: str) -> N
     link = f"{url}/#code={code}"
     print(link, flush=True)
     note(f"This address signs {arguments.user or 'you'} in once, within {defaults.SIGN_IN_CODE_MS // 60_000} minutes.")
-    if not (arguments.no_browser or arguments.user) and _open_browser(link):
+    wants_browser = not arguments.no_browser and not arguments.user
+    if wants_browser and _open_browser(link):
         note("Opening it in your browser.")
     elif _is_loopback(url):
         parts = urlsplit(url)
@@ -87,7 +91,8 @@ def _show(url: str, code: str, arguments: argparse.Namespace, machine: str) -> N
 def _open_browser(link: str) -> bool:
     """Returns whether there is a browser. It gets the link in a private file, since any user can read arguments."""
     has_display = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
-    if has_display or (sys.platform == "darwin" and "SSH_CONNECTION" not in os.environ):
+    is_at_a_mac = sys.platform == "darwin" and "SSH_CONNECTION" not in os.environ
+    if has_display or is_at_a_mac:
         # Sandboxed browsers can read neither /tmp nor hidden files.
         with (
             suppress(OSError),
@@ -109,7 +114,7 @@ def _is_loopback(url: str) -> bool:
 def _this_machine() -> str:
     """Returns the destination for ssh, as this user has reached the machine."""
     connection = os.environ.get("SSH_CONNECTION", "").split()  # the client's address and port, then the server's
-    host = next(iter(connection[2:]), socket.gethostname())
+    host = connection[2] if len(connection) > 2 else socket.gethostname()
     with suppress(KeyError, OSError):
         return f"{os.environ.get('SUDO_USER') or getpass.getuser()}@{host}"
     return host

@@ -30,7 +30,10 @@ async def _run_version(arguments: argparse.Namespace) -> int:
         except orch.OrchError as error:
             note(f"cannot get the daemon version: {error.why or error.what}")
     if template := chosen_template(arguments.format):
-        print(template.render({"Client": {"Version": VERSION}, **({"Server": {"Version": server}} if server else {})}))
+        fields = {"Client": {"Version": VERSION}}
+        if server:
+            fields["Server"] = {"Version": server}
+        print(template.render(fields))
     elif arguments.format == "json":
         print(json.dumps({"client": VERSION, "daemon": server or None}))
     else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import re
 from typing import Final
 
 from orch_cli.connection import connect, for_each
@@ -27,9 +26,10 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 def _shows_sizes(arguments: argparse.Namespace) -> bool:
     """Returns whether the output needs the sizes, which take long to measure."""
-    return not arguments.quiet and (
-        "{{" not in (arguments.format or "") or bool(re.search("Size|json", arguments.format))
-    )
+    if arguments.quiet:
+        return False
+    is_template = "{{" in arguments.format
+    return not is_template or "Size" in arguments.format or "json" in arguments.format
 
 
 def _users(volume: LocalVolume) -> str:
@@ -85,7 +85,8 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
-    labels, options = parse_pairs(arguments.label, "label"), parse_pairs(arguments.opt, "option")
+    labels = parse_pairs(arguments.label, "label")
+    options = parse_pairs(arguments.opt, "option")
     async with connect(arguments) as cluster:
         volume = await cluster.volumes.create(
             arguments.name, driver=arguments.driver, labels=labels, options=options, node=arguments.node
@@ -110,7 +111,8 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
         key, _, label = text.partition("=")
         if key not in ("label", "label!") or not label:
             raise UsageError(f"invalid filter {text!r}", "only labels are supported", "use label=NAME or label!=NAME")
-        (only.labels if key == "label" else only.excluded_labels).append(label)
+        labels = only.labels if key == "label" else only.excluded_labels
+        labels.append(label)
     async with connect(arguments) as cluster:
         nodes = await cluster.volumes.prune(named=arguments.all, only=only, node=arguments.node)
     for node in nodes:

@@ -124,8 +124,10 @@ class Unpacker:
         self._contents_only = contents_only
         self._keep_owners = keep_owners
         self._root = name
-        #: The trusted local directory, and the first entry's name within it ("." for the directory itself).
-        self._anchor, self._base = Path(), "."
+        #: The trusted local directory.
+        self._anchor = Path()
+        #: The first entry's name within it ("." for the directory itself).
+        self._base = "."
         #: The destination itself is an existing file. It may be a mount point or a device, so it keeps its inode.
         self._in_place = False
         self._new_directories: list[tuple[list[str], tarfile.TarInfo]] = []
@@ -146,16 +148,19 @@ class Unpacker:
 
     def _extract(self, tar: tarfile.TarFile) -> None:
         with ExitStack() as opened:
-            current, parent = None, -1
+            parent_parts = None
+            parent = -1  # stays open while the entries are in the same directory
             for number, info in enumerate(tar):
                 if number == 0:
                     self._resolve_destination(info)
                 parts = self._parts(info.name) if number else [self._base]
                 with _translate_errors(self._anchor, parts):
-                    if parts[:-1] != current:
+                    if parts[:-1] != parent_parts:
                         opened.close()
-                        current, parent = parts[:-1], opened.enter_context(self._directory(parts[:-1]))
+                        parent_parts = parts[:-1]
+                        parent = opened.enter_context(self._directory(parts[:-1]))
                     self._place(info, tar, parent, parts)
+        # Directories come last: a read-only one would refuse its entries, and each entry changes its time.
         for parts, info in reversed(self._new_directories):
             with _translate_errors(self._anchor, parts), self._directory(parts, os.O_RDONLY) as directory:
                 os.chmod(directory, info.mode & 0o777)
@@ -165,12 +170,14 @@ class Unpacker:
         """Applies Docker's rules: copy into an existing directory, over an existing file, or else to a new name."""
         path = Path(self._destination)
         self._root = self._root or first.name
-        whole = self._contents_only or self._root == "."
-        if first.name != self._root or first.name in ("", "..") or "/" in first.name:
+        contents_only = self._contents_only or self._root == "."
+        is_plain_name = first.name not in ("", "..") and "/" not in first.name
+        if first.name != self._root or not is_plain_name:
             raise UnsafeArchiveError(f"the node sent {first.name!r}, which was not requested")
         self._anchor, self._base = path.parent, path.name
         if path.is_dir():
-            self._anchor, self._base = path, "." if whole and first.isdir() else self._root
+            self._anchor = path
+            self._base = "." if contents_only and first.isdir() else self._root
         elif path.exists():
             if first.isdir():
                 raise CliError(
@@ -187,7 +194,8 @@ class Unpacker:
     def _parts(self, name: str) -> list[str]:
         """Returns the local path components of an entry below the first one."""
         root, *below = name.split("/")
-        if root != self._root or not below or any(part in ("", ".", "..") for part in below):
+        leads_down = bool(below) and all(part not in ("", ".", "..") for part in below)
+        if root != self._root or not leads_down:
             raise UnsafeArchiveError(f"the node sent the name {name!r}, which is outside the destination")
         return [self._base, *below]
 
@@ -212,7 +220,8 @@ class Unpacker:
 
     def _place(self, info: tarfile.TarInfo, tar: tarfile.TarFile, parent: int, parts: list[str]) -> None:
         name = parts[-1]
-        if info.issparse() or not (info.isreg() or info.isdir() or info.issym() or info.islnk() or info.isfifo()):
+        is_supported = info.isreg() or info.isdir() or info.issym() or info.islnk() or info.isfifo()
+        if info.issparse() or not is_supported:
             raise UnsafeArchiveError(f"the node sent {info.name!r} with an unsupported file type")
         if info.isdir():
             with suppress(FileExistsError):
@@ -260,7 +269,8 @@ class Unpacker:
         allowed = ("user.", "security.capability", "system.posix_acl_") if self._keep_owners else ("user.",)
         for header, value in info.pax_headers.items():
             name = header.removeprefix(_ATTRIBUTE)
-            if name != header and name.startswith(allowed) and sys.platform == "linux":
+            is_allowed = header.startswith(_ATTRIBUTE) and name.startswith(allowed)
+            if is_allowed and sys.platform == "linux":
                 # Not every file system supports them, and that should not fail the copy.
                 with suppress(OSError):
                     os.setxattr(descriptor, name, value.encode(errors="surrogateescape"))

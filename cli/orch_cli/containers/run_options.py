@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from orch_cli.errors import UsageError
+from orch_cli.options.values import split_pairs
 from orch_cli.service_flags import values
 from orch_cli.service_flags.secret_variables import add_variables
 from orch_compose.syntax.short_forms import parse_ports
@@ -29,20 +30,23 @@ class _RunOption(NamedTuple):
     convert: Callable[[Any], object] = lambda value: value
 
 
-def _pairs(separator: str) -> Callable[[list[str]], dict[str, str]]:
-    return lambda entries: dict(entry.partition(separator)[::2] for entry in entries)
-
-
 def _binds(entries: list[str]) -> list[str]:
-    parts = (entry.partition(":") for entry in entries)
-    return [f"{Path(source).resolve() if source[:1] == '.' else source}{colon}{rest}" for source, colon, rest in parts]
+    binds = []
+    for entry in entries:
+        source, colon, rest = entry.partition(":")
+        if source.startswith("."):
+            source = str(Path(source).resolve())
+        binds.append(source + colon + rest)
+    return binds
 
 
 def _port_bindings(entries: list[str]) -> dict[str, list[dict[str, str]]]:
     bindings: dict[str, list[dict[str, str]]] = {}
     for ports in map(parse_ports, entries):
+        # In 8000-8010:80, the range is one binding, which takes any of these ports.
         is_range = len(ports) > 1 and ports[0].target == ports[-1].target
-        for port in ports[:1] if is_range else ports:
+        targets = ports[:1] if is_range else ports
+        for port in targets:
             published = f"{port.published}-{ports[-1].published}" if is_range else str(port.published)
             binding = {"HostIp": port.host_ip, "HostPort": published}
             bindings.setdefault(f"{port.target}/{port.protocol}", []).append(binding)
@@ -62,9 +66,9 @@ _OPTIONS: Final = (
     _RunOption("-i --interactive", "OpenStdin", "", "send standard input to the container"),
     _RunOption("-t --tty", "Tty", "", "allocate a pseudo-terminal"),
     _RunOption("--rm", ".AutoRemove", "", "remove the container when it exits"),
-    _RunOption("-l --label", "Labels", "NAME=VALUE...", "set a label", _pairs("=")),
+    _RunOption("-l --label", "Labels", "NAME=VALUE...", "set a label", split_pairs),
     _RunOption("-v --volume", ".Binds", "[SOURCE:]TARGET[:ro]...", "mount a volume or a path of the node", _binds),
-    _RunOption("--tmpfs", ".Tmpfs", "TARGET[:OPTIONS]...", "mount a tmpfs", _pairs(":")),
+    _RunOption("--tmpfs", ".Tmpfs", "TARGET[:OPTIONS]...", "mount a tmpfs", partial(split_pairs, separator=":")),
     _RunOption("-p --publish", ".PortBindings", "[PUBLISHED:]TARGET...", "publish a port on the node", _port_bindings),
     _RunOption("-P --publish-all", ".PublishAllPorts", "", "publish each port that the image exposes on a free one"),
     _RunOption("-u --user", "User", "USER[:GROUP]", "run as this user"),
@@ -84,7 +88,7 @@ _OPTIONS: Final = (
     _RunOption("--stop-signal", "StopSignal", "SIGNAL", "the signal that stops the container"),
     _RunOption("--stop-timeout", "StopTimeout", "SECONDS", "time between the stop signal and SIGKILL", int),
     _RunOption("--log-driver", ".LogConfig.Type", "DRIVER", "json-file, local, journald or none"),
-    _RunOption("--log-opt", ".LogConfig.Config", "NAME=VALUE...", "max-size, max-file or tag", _pairs("=")),
+    _RunOption("--log-opt", ".LogConfig.Config", "NAME=VALUE...", "max-size, max-file or tag", split_pairs),
     _RunOption("--init", ".Init", "", "run an init process that forwards signals"),
     _RunOption("--read-only", ".ReadonlyRootfs", "", "make the root file system read-only"),
     _RunOption("--cap-add", ".CapAdd", "CAPABILITY...", "add a capability"),
@@ -112,7 +116,8 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
     )
     for option in _OPTIONS:
         if option.metavar:
-            action, metavar = "append" if option.metavar.endswith("...") else "store", option.metavar.rstrip(".")
+            action = "append" if option.metavar.endswith("...") else "store"
+            metavar = option.metavar.rstrip(".")
             parser.add_argument(*option.flags.split(), action=action, metavar=metavar, help=option.help)
         else:
             parser.add_argument(*option.flags.split(), action="store_true", help=option.help)
@@ -128,30 +133,43 @@ def create_request(arguments: argparse.Namespace) -> dict[str, object]:
     """
     networks = arguments.network or ["default"]
     host: dict[str, object] = {"NetworkMode": networks[0]}
-    image, command = arguments.image, arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
-    if arguments.like:
-        image, command = "replaced", [image, *arguments.command] if image else arguments.command
-    elif image is None:
-        raise UsageError("`orch run` needs an image", "", "name one, or use a service's with --like SERVICE")
-    files = _parsed("--env-file", arguments.env_file, values.env_file)
-    variables = (entry for group in (*files, *_parsed("--env", arguments.env, values.variable)) for entry in group)
+    image, command = _image_and_command(arguments)
     body = {
         "Image": image,
         "Cmd": command,
-        "Env": list({entry.partition("=")[0]: entry for entry in variables}.values()),
+        "Env": _environment(arguments),
         "StdinOnce": arguments.interactive and not arguments.detach,
         "HostConfig": host,
         "NetworkingConfig": {"EndpointsConfig": {name: {"Aliases": arguments.network_alias} for name in networks}},
     }
     for option in _OPTIONS:
         flag = option.flags.split()[-1]
-        if (value := getattr(arguments, flag[2:].replace("-", "_"))) is not None:
+        value = getattr(arguments, flag.removeprefix("--").replace("-", "_"))
+        if value is not None:
             try:
                 parent, key = values.locate(host if option.field.startswith(".") else body, option.field.lstrip("."))
                 parent[key] = option.convert(value)
             except ValueError as error:
                 raise UsageError(f"invalid {flag}", str(error), "see `orch run --help`") from error
     return body
+
+
+def _image_and_command(arguments: argparse.Namespace) -> tuple[str, list[str]]:
+    image, command = arguments.image, arguments.command
+    if arguments.like:
+        # The service provides the image later, so the word in its place is the start of the command.
+        return "replaced", ([image, *command] if image else command)
+    if image is None:
+        raise UsageError("`orch run` needs an image", "", "name one, or use a service's with --like SERVICE")
+    return image, (command[1:] if command[:1] == ["--"] else command)
+
+
+def _environment(arguments: argparse.Namespace) -> list[str]:
+    """Returns ``NAME=VALUE`` entries. The last one for a name wins, and ``--env`` comes after the files."""
+    groups = _parsed("--env-file", arguments.env_file, values.env_file)
+    groups += _parsed("--env", arguments.env, values.variable)
+    by_name = {entry.partition("=")[0]: entry for group in groups for entry in group}
+    return list(by_name.values())
 
 
 def add_secrets(arguments: argparse.Namespace, container: ContainerSpec) -> None:

@@ -24,7 +24,8 @@ async def forward_streams(process: Process, keys: DetachKeys, *, detach_at_end: 
         The exit code, or None after detaching.
     """
     with ExitStack() as stack:
-        if process.has_terminal and os.isatty(0) and sys.platform != "win32":
+        both_have_terminals = process.has_terminal and os.isatty(0)
+        if both_have_terminals and sys.platform != "win32":
             stack.enter_context(handling_signals(lambda _: process.resize(*terminal_size()), signal.SIGWINCH))
             if process.has_stdin:
                 stack.enter_context(raw_terminal(0))

@@ -36,10 +36,12 @@ def is_manager(node: Node) -> bool:
 
 def trouble(node: Node, info: ClusterInfoResponse) -> str:
     """Returns why the cluster cannot rely on a node, or an empty string."""
-    if (status := node_status(node)) != "ready":
+    status = node_status(node)
+    if status != "ready":
         return ": ".join(filter(None, (f"it is {status}", node_problems(node) or node.status.message)))
     member = next((each for each in info.members if each.node_id == node.id), None)
-    if is_manager(node) and (member is None or member.learner or not member.reachable):
+    can_vote = member is not None and member.reachable and not member.learner
+    if is_manager(node) and not can_vote:
         return "its manager is unreachable, locked or still catching up"
     return ""
 
@@ -53,9 +55,7 @@ def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
     """Yields the reasons not to run the installer of a version on a host."""
     if is_newer(facts.installed, version):
         yield Refusal(f"it has orch {facts.installed}, which is newer than {version}", "use that version of orch")
-    oldest = _OLDEST_RELEASES.get(facts.distribution)
-    is_supported = not (facts.release and is_newer(oldest, facts.release)) if oldest else "debian" in facts.like
-    if not is_supported and not facts.installed:
+    if not _is_supported(facts) and not facts.installed:
         name = f"{facts.distribution} {facts.release}".strip() or "an unknown system"
         yield Refusal(f"it runs {name}", "use Debian 12, Ubuntu 22.04 or later, or install orch there by hand")
     if not facts.has_systemd:
@@ -65,21 +65,35 @@ def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
         yield Refusal(f"/opt has only {format_size(facts.free_bytes)} free", advice)
 
 
+def _is_supported(facts: HostFacts) -> bool:
+    oldest = _OLDEST_RELEASES.get(facts.distribution)
+    if oldest is None:
+        return "debian" in facts.like
+    return not facts.release or not is_newer(oldest, facts.release)
+
+
+def _membership_refusals(facts: HostFacts, cluster_id: str, nodes: Sequence[Node]) -> Iterator[Refusal]:
+    """Yields why a host that is in a cluster already is not a node of this one."""
+    names = {node.id: node.description.hostname for node in nodes}
+    name = names.get(facts.daemon.node_id)
+    if facts.daemon.cluster_id != cluster_id:
+        yield Refusal(f"it is in another cluster ({facts.daemon.cluster_id})", "run `orch cluster leave` there")
+    elif name is None:
+        yield Refusal("it was removed from this cluster", "run `orch cluster leave --force` there")
+    elif name.casefold() != facts.hostname.casefold():
+        # Leaving the cluster on a clone would act on the original.
+        advice = (
+            "if it is a clone, run `/opt/orch/uninstall.sh --force` there and delete /var/lib/orch; "
+            f"if you renamed it, run: orch node update --hostname {facts.hostname} {name}"
+        )
+        yield Refusal(f"it is called {facts.hostname}, but has the identity of node {name}", advice)
+
+
 def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Sequence[Node]) -> Iterator[Refusal]:
     """Yields the reasons not to add a host. There are none for a node of this cluster."""
     daemon = facts.daemon
     if daemon.cluster_id:
-        if daemon.cluster_id != cluster_id:
-            yield Refusal(f"it is in another cluster ({daemon.cluster_id})", "run `orch cluster leave` there")
-        elif (name := next((node.description.hostname for node in nodes if node.id == daemon.node_id), None)) is None:
-            yield Refusal("it was removed from this cluster", "run `orch cluster leave --force` there")
-        elif name.casefold() != facts.hostname.casefold():
-            # Leaving the cluster there would act on the original.
-            advice = (
-                "if it is a clone, run `/opt/orch/uninstall.sh --force` there and delete /var/lib/orch; "
-                f"if you renamed it, run: orch node update --hostname {facts.hostname} {name}"
-            )
-            yield Refusal(f"it is called {facts.hostname}, but has the identity of node {name}", advice)
+        yield from _membership_refusals(facts, cluster_id, nodes)
         return
     if facts.has_membership:
         why = daemon.error or "/var/lib/orch belongs to a node of a cluster, but orchd is not running"
@@ -126,7 +140,9 @@ def ssh_destinations(nodes: Sequence[Node], given: Mapping[str, str]) -> dict[st
     Raises:
         CliError: a node has neither a given destination nor the label.
     """
-    found = {node.id: label for node in nodes if (label := node.spec.annotations.labels.get(SSH_LABEL))} | dict(given)
+    labels = {node.id: node.spec.annotations.labels.get(SSH_LABEL) for node in nodes}
+    found = {node_id: label for node_id, label in labels.items() if label}
+    found.update(given)
     if unknown := [node.description.hostname for node in nodes if node.id not in found]:
         advice = f"add --ssh NODE=USER@HOST, or record it: orch node update --label-add {SSH_LABEL}=USER@HOST NODE"
         raise CliError("cannot upgrade the cluster", f"no ssh destination is known for {', '.join(unknown)}", advice)
@@ -155,7 +171,8 @@ def upgrade_refusals(
     """Yields the reasons not to upgrade the next node now."""
     awaited = set() if is_converted(info.cluster) else {node.id for node in old_managers(nodes)}
     for node in nodes:
-        name, running = node.description.hostname, node.description.engine.version
+        name = node.description.hostname
+        running = node.description.engine.version
         if is_manager(node) and is_newer(running, version):
             yield Refusal(f"manager {name} runs {running}, which is newer than {version}", "use that version of orch")
         reason = trouble(node, info)
@@ -166,7 +183,9 @@ def upgrade_refusals(
             yield Refusal(f"{name} is not ready: {reason}", "repair or remove it, or leave it out with --skip-down")
     restarts_manager = any(map(is_manager, upgrade_order(nodes, info, version)))
     # The only manager cannot be upgraded in any other way.
-    if restarts_manager and not info.tolerates and sum(map(is_manager, nodes)) > 1 and not force:
+    has_several_managers = sum(map(is_manager, nodes)) > 1
+    interrupts_quorum = restarts_manager and has_several_managers and not info.tolerates
+    if interrupts_quorum and not force:
         why = "the cluster would have no quorum while a manager restarts"
         yield Refusal(why, "repair or add a manager, or accept the interruption with --force")
 

@@ -39,7 +39,9 @@ def installer_archive() -> bytes:
         for name, content in source_files():
             entry = tarfile.TarInfo(name)
             # Windows and zip files do not keep modes. A wheel cannot be built from files older than 1980.
-            entry.size, entry.mode, entry.mtime = len(content), 0o755 if name.endswith(".sh") else 0o644, 10**9
+            entry.size = len(content)
+            entry.mode = 0o755 if name.endswith(".sh") else 0o644
+            entry.mtime = 10**9
             archive.addfile(entry, io.BytesIO(content))
     return buffer.getvalue()
 

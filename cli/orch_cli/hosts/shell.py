@@ -98,7 +98,8 @@ def _start(destination: str, stream: int) -> subprocess.Popen[bytes]:
             f"cannot log in to {destination}", "this needs Linux or macOS", "use WSL, or run it on a manager"
         )
     command = [*_as_sudo_caller(), *ssh_command(destination)]
-    if (program := shutil.which(command[0])) is None:
+    program = shutil.which(command[0])
+    if program is None:
         raise CliError(f"cannot log in to {destination}", "there is no ssh on PATH", "install an OpenSSH client")
     # With these options Popen never calls fork, whose handlers in gRPC sometimes abort the child.
     return subprocess.Popen(command, stdin=stream, stdout=stream, stderr=stream, executable=program, close_fds=False)
@@ -106,7 +107,8 @@ def _start(destination: str, stream: int) -> subprocess.Popen[bytes]:
 
 def _as_sudo_caller() -> list[str]:
     """Returns a prefix that runs a command as the user who typed ``sudo orch``, whose keys and agent ssh needs."""
-    if os.path.basename(os.environ.get("SUDO_COMMAND", "").partition(" ")[0]) != "orch" or not shutil.which("setpriv"):
+    program = os.environ.get("SUDO_COMMAND", "").partition(" ")[0]
+    if os.path.basename(program) != "orch" or not shutil.which("setpriv"):
         return []
     entries = []
     with suppress(OSError):  # sudo removes these variables from the command's environment, but not from its own
@@ -166,7 +168,8 @@ class RootShell:
                 while (line := await self._next_line(is_login=is_login)) is not None:
                     if answer := line.partition(self._mark)[2].strip():
                         return answer
-                    self._lines.extend(filter(None, [escape_line(strip_sequences(line).strip())]))
+                    if output := strip_sequences(line).strip():
+                        self._lines.append(escape_line(output))
                 await asyncio.to_thread(self._process.wait, _PATIENCE_S)
         except subprocess.TimeoutExpired:
             pass

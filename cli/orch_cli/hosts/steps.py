@@ -81,10 +81,15 @@ async def wait_until_ready(
     Raises:
         CliError: the time limit has passed.
     """
-    since_s = time.monotonic()
-    deadline_s = since_s + _READY_TIMEOUT_S
-    while (reason := await _unreadiness(cluster, node_id, version)) or time.monotonic() < since_s + steady_s:
-        if reason and (since_s := time.monotonic()) > deadline_s:
+    last_unready_s = time.monotonic()
+    deadline_s = last_unready_s + _READY_TIMEOUT_S
+    while True:
+        reason = await _unreadiness(cluster, node_id, version)
+        if reason:
+            last_unready_s = time.monotonic()
+        elif time.monotonic() >= last_unready_s + steady_s:
+            return
+        if last_unready_s > deadline_s:
             why = "; ".join(filter(None, (reason, (await read_facts(shell)).daemon.error)))
             advice = "see `orch node info` and `journalctl -u orchd` there, then repeat the command"
             raise CliError(f"{shell.name} is not ready after {_READY_TIMEOUT_S // 60} minutes", why, advice)
@@ -93,9 +98,11 @@ async def wait_until_ready(
 
 async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoResponse]:
     """Returns the nodes and the cluster, after a limited wait for a manager that an interrupted run has restarted."""
-    deadline_s, noted = time.monotonic() + _SETTLE_TIMEOUT_S, ""
+    deadline_s = time.monotonic() + _SETTLE_TIMEOUT_S
+    noted = ""
     while True:
-        nodes, info = await cluster.nodes.list(), await cluster.cluster.info()
+        nodes = await cluster.nodes.list()
+        info = await cluster.cluster.info()
         missing = ", ".join(node.description.hostname for node in nodes if may_be_restarting(node, info))
         if not missing or time.monotonic() > deadline_s:
             return nodes, info
@@ -144,7 +151,8 @@ async def wait_until_converted(cluster: orch.Client) -> None:
 
 async def _unreadiness(cluster: orch.Client, node_id: str, version: str) -> str:
     try:
-        node, info = await cluster.nodes.get(node_id), await cluster.cluster.info()
+        node = await cluster.nodes.get(node_id)
+        info = await cluster.cluster.info()
     except (orch.Unavailable, orch.OutcomeUnknown) as error:
         return error.why or error.what
     if version and node.description.engine.version != version:

@@ -32,6 +32,12 @@ def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]
     return [Filter(key=key, values=items) for key, items in found.items()]
 
 
+def split_pairs(entries: Sequence[str], separator: str = "=") -> dict[str, str]:
+    """Splits each entry at its first separator, without checking it."""
+    parts = (entry.partition(separator) for entry in entries)
+    return {name: value for name, _, value in parts}
+
+
 def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
     """Parses ``NAME=VALUE`` options. A bare name gets an empty value.
 
@@ -55,8 +61,10 @@ def parse_variables(values: Sequence[str], what: str) -> dict[str, str]:
 
 def parse_time(text: str) -> int:
     """Parses a time into Unix milliseconds, or 0 if it is empty. Raises `UsageError` if it is invalid."""
+    if not text:
+        return 0
     try:
-        return max(parse_time_ms(text, now_unix_ms()), 1) if text else 0
+        return max(parse_time_ms(text, now_unix_ms()), 1)  # 0 would mean that no time was given
     except ValueError as error:
         raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
 

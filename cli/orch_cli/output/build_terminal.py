@@ -16,6 +16,7 @@ _OUTPUT_LINES = 6
 #: Lines of output shown at the end for a failed step.
 _FAILED_LINES = 20
 _REDRAW_S = 0.1
+_MARKS: dict[BuildEventKind | None, str] = {BuildEventKind.CACHED: "CACHED ", BuildEventKind.FAILED: "ERROR "}
 #: Wrapping is disabled while drawing: wide characters could wrap a line and displace the lines below it.
 _WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
 
@@ -25,14 +26,16 @@ class _Step:
     text: str
     started_s: float
     duration_s: float | None = None
-    mark: str = ""
+    outcome: BuildEventKind | None = None
     output: list[str] = field(default_factory=list)
 
     def line(self, now_s: float, width: int) -> str:
         """Formats the step as one line with its duration aligned to the right."""
-        seconds = f" {now_s - self.started_s if self.duration_s is None else self.duration_s:.1f}s"
-        text = f" => {self.mark}{self.text}"[: max(width - len(seconds), 1)]
-        return f"{text:<{max(width - len(seconds), 1)}}{seconds}"
+        duration_s = now_s - self.started_s if self.duration_s is None else self.duration_s
+        seconds = f" {duration_s:.1f}s"
+        room = max(width - len(seconds), 1)
+        text = f" => {_MARKS.get(self.outcome, '')}{self.text}"
+        return text[:room].ljust(room) + seconds
 
 
 class TerminalBuildProgress:
@@ -51,7 +54,8 @@ class TerminalBuildProgress:
 
     def show(self, event: BuildEvent) -> None:
         """Records an event."""
-        kind, line = event.kind, _printable(event.text)
+        kind = event.kind
+        line = _printable(event.text)
         if self._draw_thread is None:  # start lazily, so that a rejected build draws nothing
             self._draw_thread = threading.Thread(target=self._redraw, daemon=True)
             self._draw_thread.start()
@@ -60,13 +64,14 @@ class TerminalBuildProgress:
             if kind is BuildEventKind.STARTED:
                 self._steps[event.step] = _Step(line, time.monotonic())
             elif step is None:
-                self._warnings += [f"WARNING: {line}"] if kind is BuildEventKind.WARNING else []
+                if kind is BuildEventKind.WARNING:
+                    self._warnings.append(f"WARNING: {line}")
                 self._note = line
             elif kind is BuildEventKind.OUTPUT:
-                step.output = [*step.output[1 - _FAILED_LINES :], line]
+                step.output = [*step.output, line][-_FAILED_LINES:]
             else:
                 step.duration_s = event.elapsed_s
-                step.mark = {BuildEventKind.CACHED: "CACHED ", BuildEventKind.FAILED: "ERROR "}.get(kind, "")
+                step.outcome = kind
 
     def close(self) -> None:
         """Draws the final state, followed by the output of failed steps."""
@@ -77,7 +82,7 @@ class TerminalBuildProgress:
         with self._lock:
             self._draw(is_last=True)
             for step in self._steps.values():
-                if step.mark == "ERROR " and step.output:
+                if step.outcome is BuildEventKind.FAILED and step.output:
                     lines = "".join(f" > {line}\n" for line in step.output)
                     self._stream.write(f"------\n > {step.text}:\n{lines}------\n")
             self._stream.flush()

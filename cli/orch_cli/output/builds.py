@@ -16,7 +16,9 @@ from orch_model.builds.git_checkout import without_credentials
 @contextmanager
 def build_display(style: str) -> Iterator[Callable[[BuildEvent], None] | None]:
     """Yields the function that shows events in a ``--progress`` style, or None for ``quiet``."""
-    if style == "tty" or (style not in ("plain", "quiet") and sys.stderr.isatty()):
+    if style not in ("tty", "plain", "quiet"):
+        style = "tty" if sys.stderr.isatty() else "plain"
+    if style == "tty":
         with closing(TerminalBuildProgress(sys.stderr)) as terminal:
             yield terminal.show
     else:

@@ -72,13 +72,25 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
     return service.reason or ("updating" if service.up_to_date == service.desired else service.verdict.value)
 
 
-def _counts(service: ServiceProgress) -> str:
-    """Returns ``2/3 running``, ``3/3 running (1 up to date)`` or ``2/5 completed``."""
+def _counts_say_it_all(service: ServiceProgress) -> bool:
+    """Returns whether a service simply runs or has completed, so that `_describe` would only repeat `_counts`."""
+    if service.verdict is not ServiceConvergence.CONVERGED or not service.desired:
+        return False
+    if service.completed is None:
+        return True
+    has_special_state = service.unfinished or service.is_scheduled or service.is_skipped or service.is_idle
+    has_more_to_say = has_special_state or service.reason or service.running
+    return service.completed > 0 and not has_more_to_say
+
+
+def _counts(service: ServiceProgress, *, is_brief: bool = False) -> str:
+    """Returns ``2/3 running``, ``3/3 running (1 up to date)`` or ``2/5 completed``. A brief one omits the verb."""
     if service.completed is not None:
-        return f"{service.completed}/{service.desired} completed"
-    up_to_date = f" ({service.up_to_date} up to date)" if service.outdated else ""
-    up_to_date = f" ({service.canaries} canary)" if service.canaries else up_to_date
-    return f"{service.running}/{service.desired} running{up_to_date}"
+        return f"{service.completed}/{service.desired}" + ("" if is_brief else " completed")
+    text = f"{service.running}/{service.desired}" + ("" if is_brief else " running")
+    if service.canaries:
+        return f"{text} ({service.canaries} canary)"
+    return f"{text} ({service.up_to_date} up to date)" if service.outdated else text
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,19 +116,23 @@ class PlainProgress(DeployProgress):
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
         """Prints the services whose state has changed in a way that matters."""
-        is_first, self._is_first = self._is_first, False
+        is_first = self._is_first
+        self._is_first = False
         for service in services:
-            last, description = self._shown.get(service.name), _describe(service, transfers)
-            if is_first and self._stack and service.verdict is ServiceConvergence.CONVERGED:
-                self._shown[service.name] = _Line(service, description, elapsed_s, 0)  # unchanged; the summary lists it
+            last = self._shown.get(service.name)
+            description = _describe(service, transfers)
+            is_unchanged = is_first and service.verdict is ServiceConvergence.CONVERGED
+            if is_unchanged and self._stack:
+                self._shown[service.name] = _Line(service, description, elapsed_s, 0)  # the stack's summary lists it
                 continue
             is_pulling = service.name in transfers
             if elapsed_s < _due_s(service, description, last, is_pulling=is_pulling):
                 continue
-            interval_s = min(max(LOG_INTERVAL_S, 2 * last.pull_interval_s if last else 0), _REPEAT_S / 2)
+            doubled_s = 2 * last.pull_interval_s if last else 0  # so that a long download does not fill the log
+            interval_s = min(max(LOG_INTERVAL_S, doubled_s), _REPEAT_S / 2)
             self._shown[service.name] = _Line(service, description, elapsed_s, interval_s if is_pulling else 0)
             parts = [_counts(service)]
-            if description not in ("running", "completed"):
+            if is_pulling or not _counts_say_it_all(service):
                 parts.append(description)
             if service.restarts:
                 parts.append("restarted once" if service.restarts == 1 else f"restarted {service.restarts} times")
@@ -134,10 +150,12 @@ def _due_s(service: ServiceProgress, description: str, last: _Line | None, *, is
     is_result = service.verdict not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
     is_complete = 0 < service.desired == service.achieved
     if last is None:
-        return 0 if is_result or is_complete or service.failing_task or is_pulling else _FIRST_LINE_S
+        is_news = is_result or is_complete or service.failing_task or is_pulling
+        return 0 if is_news else _FIRST_LINE_S
     stays_paused = service.verdict is last.service.verdict is ServiceConvergence.PAUSED
     is_new_failure = not stays_paused and service.failing_task not in ("", last.service.failing_task)
-    if is_new_failure or (is_result and service.verdict is not last.service.verdict):
+    is_new_result = is_result and service.verdict is not last.service.verdict
+    if is_new_failure or is_new_result:
         return 0
     if is_pulling:
         return last.at_s + last.pull_interval_s
@@ -210,12 +228,9 @@ class TerminalProgress(DeployProgress):
     ) -> None:
         """Draws the services that fit on the screen, and a count of the rest."""
         size = shutil.get_terminal_size()
-        shown = (
-            sorted(services, key=lambda service: service.verdict is ServiceConvergence.CONVERGED)
-            if len(services) >= size.lines
-            else services
-        )
-        shown = shown[: max(size.lines - 2, 1)]
+        if len(services) >= size.lines:  # not all fit, so those that have converged give way
+            services = sorted(services, key=lambda service: service.verdict is ServiceConvergence.CONVERGED)
+        shown = services[: max(size.lines - 2, 1)]
         width = max((len(self._short_name(service)) for service in shown), default=0)
         lines = [self._line(service, width, transfers) for service in shown]
         if len(shown) < len(services):
@@ -233,7 +248,7 @@ class TerminalProgress(DeployProgress):
         # Download progress takes the place of the bar.
         bar = "" if service.name in transfers else "█" * filled + "░" * (_BAR - filled) + "  "
         name = self._short_name(service)
-        counts = _counts(service).replace(" running", "").removesuffix(" completed")
+        counts = _counts(service, is_brief=True)
         return f"{mark} {name:<{width}}  {bar}{counts}  {_describe(service, transfers)}"
 
     def notify(self, text: str) -> None:

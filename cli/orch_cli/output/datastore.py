@@ -30,10 +30,11 @@ def endpoint_lines(datastore: DatastoreInfo) -> list[str]:
 def _row(each: DatastoreEndpoint, *, is_full: bool) -> list[str]:
     if each.problem:
         return [each.url, each.problem[0].upper() + each.problem[1:], "-", "-", "-", "-"]
+    status = "Full" if is_full else "Healthy"
     is_known = each.size_bytes and each.quota_bytes
     return [
         each.url,
-        ("Full" if is_full else "Healthy") + ", leader" * each.leader,
+        f"{status}, leader" if each.leader else status,
         each.version or "unknown",
         f"{each.latency_us / 1000:.1f}ms",
         format_memory(each.size_bytes) if each.size_bytes else "unknown",

@@ -90,7 +90,8 @@ def print_listing(
     Raises:
         UsageError: the format is invalid.
     """
-    style, headers = arguments.format, listing.headers()
+    style = arguments.format
+    headers = listing.headers()
     if getattr(arguments, "quiet", False):
         lines = [escape_line(row[listing.quiet]) for row in rows]
     elif style == "table":

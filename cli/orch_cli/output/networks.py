@@ -25,7 +25,8 @@ def members(
     for task in sorted(tasks, key=lambda task: natural_key(slot_name(task))):
         for attachment in task.networks:
             if attachment.network_id == network_id and task.status.state < TaskState.TASK_STATE_COMPLETE:
-                name, node = slot_name(task), nodes.get(task.node_id, task.node_id)
+                name = slot_name(task)
+                node = nodes.get(task.node_id, task.node_id)
                 member = {"name": name, "id": task.id, "node": node, "addresses": list(attachment.addresses)}
                 holders.setdefault(task.service_id, []).append(member)
     found: list[dict[str, object]] = []

@@ -64,7 +64,7 @@ def print_values(values: Sequence[dict[str, object]], *, pretty: bool) -> None:
     for index, value in enumerate(values):
         if index:
             print()
-        print("\n".join(_pretty(value, 0)))
+        print("\n".join(_mapping_lines(value, 0)))
 
 
 def _in_words(key: str, value: object) -> tuple[str, object]:
@@ -78,30 +78,36 @@ def _in_words(key: str, value: object) -> tuple[str, object]:
             return key.removesuffix(suffix), [_in_words(key, item)[1] for item in value]
         if key.endswith(suffix) and is_decimal(str(value)):
             return key.removesuffix(suffix), convert(int(str(value)))
-    return key, _enum_words().get(value, value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return key, _enum_words().get(value, value)
+    return key, value
 
 
-def _pretty(value: object, depth: int, parent: str = "") -> list[str]:
-    lines = []
+def _mapping_lines(fields: dict[str, object], depth: int, *, is_verbatim: bool = False) -> list[str]:
+    if not is_verbatim:
+        fields = dict(_in_words(key, item) for key, item in fields.items())
     indent = "  " * depth
-    if isinstance(value, dict):
-        value = value if parent in _MAPS else dict(_in_words(str(key), item) for key, item in value.items())
-        width = max((len(str(key)) for key, item in value.items() if not isinstance(item, dict | list)), default=0)
-        for key, item in value.items():
-            label = str(key) if parent in _MAPS else str(key).replace("_", " ")
-            if isinstance(item, dict | list) and item:
-                lines.append(f"{indent}{label}:")
-                lines.extend(_pretty(item, depth + 1, str(key)))
-            else:
-                lines.append(f"{indent}{label + ':':<{width + 1}} {'' if item in ({}, []) else item}".rstrip())
-    elif isinstance(value, list):
-        for item in value:
-            if isinstance(item, dict):
-                inner = _pretty(item, depth + 1)
-                lines.append(f"{indent}- {inner[0].strip()}" if inner else f"{indent}-")
-                lines.extend(inner[1:])
-            else:
-                lines.append(f"{indent}- {item}")
-    else:
-        lines.append(f"{indent}{value}")
+    width = max((len(key) for key, item in fields.items() if not isinstance(item, dict | list)), default=0)
+    lines = []
+    for key, item in fields.items():
+        label = (key if is_verbatim else key.replace("_", " ")) + ":"
+        if isinstance(item, dict):
+            lines += [indent + label, *_mapping_lines(item, depth + 1, is_verbatim=key in _MAPS)]
+        elif isinstance(item, list):
+            lines += [indent + label, *_list_lines(item, depth + 1)]
+        else:
+            lines.append(f"{indent}{label:<{width + 1}} {item}".rstrip())
+    return lines
+
+
+def _list_lines(items: list[object], depth: int) -> list[str]:
+    indent = "  " * depth
+    lines = []
+    for item in items:
+        if isinstance(item, dict):
+            inner = _mapping_lines(item, depth + 1)
+            lines.append(f"{indent}- {inner[0].strip()}" if inner else f"{indent}-")
+            lines.extend(inner[1:])
+        else:
+            lines.append(f"{indent}- {item}")
     return lines

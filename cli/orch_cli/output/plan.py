@@ -43,15 +43,19 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
     lines = []
     for change in sorted(changes, key=_order):
         if change.change in _VERBS:
-            replaced = " (replacing its tasks)" if change.kind == ObjectKind.OBJECT_KIND_SERVICE else " (new content)"
-            note = replaced if change.change == CHANGE_KIND_REPLACE else ""
-            if any(field.path == "update" for field in change.fields):
-                note = " (resuming its paused update)"
             verb = "Reusing" if _is_reused(change) else _VERBS[change.change]
-            lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{note}{_remark(change)}")
+            lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{_effect(change)}{_remark(change)}")
         elif change.remark:
             lines.append(f"Keeping {enum_word(ObjectKind, change.kind)} {change.name}{_remark(change)}")
     return lines
+
+
+def _effect(change: ObjectChange) -> str:
+    if any(field.path == "update" for field in change.fields):
+        return " (resuming its paused update)"
+    if change.change != CHANGE_KIND_REPLACE:
+        return ""
+    return " (replacing its tasks)" if change.kind == ObjectKind.OBJECT_KIND_SERVICE else " (new content)"
 
 
 def _remark(change: ObjectChange) -> str:
@@ -67,7 +71,8 @@ def grant_lines(grants: Iterable[Grant]) -> list[str]:
     """Returns a line for each service that lists its grants."""
     by_service: dict[str, list[str]] = {}
     for grant in grants:
-        by_service.setdefault(grant.service, []).append(grant.privilege + " (root on the node)" * grant.amounts_to_root)
+        warning = " (root on the node)" if grant.amounts_to_root else ""
+        by_service.setdefault(grant.service, []).append(grant.privilege + warning)
     return [f"  {service}: {', '.join(privileges)}" for service, privileges in sorted(by_service.items())]
 
 
@@ -79,11 +84,16 @@ def _order(change: ObjectChange) -> tuple[int, str]:
 def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
     """Returns a line for each object that changes, followed by one for each of its settings that does."""
     lines = []
-    for change in (change for change in changes if change.change != CHANGE_KIND_NONE or change.remark):
+    for change in changes:
+        if change.change == CHANGE_KIND_NONE and not change.remark:
+            continue
         mark, word = _MARKS.get(change.change, ("?", "change"))
         kind = enum_word(ObjectKind, change.kind)
-        word = "new content" if change.change == CHANGE_KIND_REPLACE and kind != "service" else word
-        lines.append(f"{mark} {kind} {change.name}: {'reuse' if _is_reused(change) else word}{_remark(change)}")
+        if _is_reused(change):
+            word = "reuse"
+        elif change.change == CHANGE_KIND_REPLACE and change.kind != ObjectKind.OBJECT_KIND_SERVICE:
+            word = "new content"
+        lines.append(f"{mark} {kind} {change.name}: {word}{_remark(change)}")
         for field in change.fields:
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""
             lines.append(f"    {field.path}: {field.old_value or '(none)'} -> {field.new_value or '(none)'}{suffix}")
@@ -108,14 +118,14 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
 
 
 def _summary(placement: PlacementPlan) -> str:
-    parts = [
-        f"{counted(count, 'task')} to {verb}"
-        for verb, count in (("stop", placement.stopped), ("replace", placement.replaced))
-        if count
-    ]
+    parts = []
+    if placement.stopped:
+        parts.append(f"{counted(placement.stopped, 'task')} to stop")
+    if placement.replaced:
+        parts.append(f"{counted(placement.replaced, 'task')} to replace")
     if placement.placed:
         where = ", ".join(f"{node} {count}" for node, count in sorted(placement.by_node.items()))
-        parts.append(f"{placement.placed} placed{f' ({where})' if where else ''}")
+        parts.append(f"{placement.placed} placed ({where})" if where else f"{placement.placed} placed")
     if placement.unplaced:
         parts.append(f"{placement.unplaced} cannot be placed: {placement.explanation}")
     elif placement.explanation:

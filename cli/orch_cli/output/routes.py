@@ -25,18 +25,23 @@ def url_lines(report: orch.RouteReport, stack: str, *, is_playground: bool, is_f
         is_playground: whether the cluster is a playground, to which no DNS name points.
         is_forwarded: whether this machine's loopback address leads to that playground.
     """
-    routes = [each for each in report.routes if each.has_certificate and report.nodes and not report.waits_for]
+    if report.waits_for or not report.nodes:
+        return
+    routes = [each for each in report.routes if each.has_certificate]
     for each in routes:
         name = each.service.spec.annotations.name.removeprefix(f"{stack}_")
         yield f"{name}: {each.url}" + (f" redirects to {each.route.redirect}" if each.route.redirect else "")
     local = [each for each in routes if each.certificate.source == CERTIFICATE_SOURCE_LOCAL]
-    if not (examples := local or (routes if is_playground else [])):
+    examples = routes if is_playground and not local else local
+    if not examples:
         return
-    example = min(examples, key=lambda each: bool(each.route.redirect))
-    host, options = example.route.host.replace("*", "www"), "--cacert root.crt " if local else ""
+    example = min(examples, key=lambda each: bool(each.route.redirect))  # rather one that does not redirect
+    host = example.route.host.replace("*", "www")
+    options = "--cacert root.crt " if local else ""
     if is_playground and not is_forwarded:
         yield f"This machine's ports {HTTP_PORT} and {HTTPS_PORT} are not available, so use a node's address."
-    if is_playground and not (is_forwarded and host.rpartition(".")[2] == "localhost"):
+    name_leads_there = is_forwarded and host.rpartition(".")[2] == "localhost"
+    if is_playground and not name_leads_there:
         options += f"--resolve {host}:{HTTPS_PORT}:{report.nodes[0].status.address} "
     start = "To trust the local CA: orch route ca > root.crt &&" if local else "To try it:"
     yield f"{start} curl {options}https://{host}{example.route.path}"
@@ -69,7 +74,8 @@ async def canary_table(cluster: orch.Client, service: Service) -> list[str]:
     rows = []
     for name, version in zip(("canary", "stable"), compared_versions(service), strict=True):
         counts = [route.versions[version] for route in routes if version in route.versions]
-        requests, errors = sum(each.requests for each in counts), sum(each.errors for each in counts)
+        requests = sum(each.requests for each in counts)
+        errors = sum(each.errors for each in counts)
         rate = sum(each.requests_per_second for each in counts)
         rows.append([name, str(requests), f"{rate:.1f}", f"{errors} ({errors / max(1, requests):.1%})"])
     return [*table_lines(["VERSION", "REQUESTS", "PER SECOND", "ERRORS"], rows), *_promotion_lines(service)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from orch_cli.errors import note
@@ -52,18 +52,7 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
     running = counted.running
     if service.is_skipped and not service.fault:
         return f"{running}/0 (completed earlier)"
-    notes = [f"{counted.up_to_date} up to date"] if counted.up_to_date + counted.stopping < running else []
-    notes += ["idle"] if service.idle_since_unix_ms else []
-    notes = [f"{counted.up_to_date} canary"] if has_canary(service) and not is_waiting(service) else notes
-    notes += ["retiring"] if service.is_retiring else []
-    notes += [f"{counted.stopping} stopping"] if counted.stopping else []
-    notes += [f"{counted.unreachable} unreachable"] if counted.unreachable else []
-    notes += [_PAUSES[service.update_status.state]] if service.update_status.state in _PAUSES else []
-    limit = service.spec.task.placement.max_replicas_per_node
-    suffix = f" ({', '.join(notes)})" if notes else ""
-    suffix += f" (max {limit} per node)" if limit else ""
-    suffix += f" ({service.wait.message})" if is_waiting(service) else ""
-    suffix += f" (faulted: {service.fault})" if service.fault else ""
+    suffix = "".join(f" ({remark})" for remark in _remarks(service, counted))
     if is_between_runs(service):
         return f"{running}/0 ({describe_schedule(service)}){suffix}"
     if is_job(service):
@@ -72,6 +61,35 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
         completed = f"{counts[SlotState.COMPLETED]}/{desired_tasks(service) or 0} completed"
         return f"{running}/{counts[SlotState.ACTIVE]} ({completed}{failed}){suffix}"
     return f"{running}/{desired_tasks(service) or 0}{suffix}"
+
+
+def _remarks(service: Service, counted: TaskCounts) -> Iterator[str]:
+    if notes := ", ".join(_task_notes(service, counted)):
+        yield notes
+    if limit := service.spec.task.placement.max_replicas_per_node:
+        yield f"max {limit} per node"
+    if is_waiting(service):
+        yield service.wait.message
+    if service.fault:
+        yield f"faulted: {service.fault}"
+
+
+def _task_notes(service: Service, counted: TaskCounts) -> Iterator[str]:
+    if has_canary(service) and not is_waiting(service):
+        yield f"{counted.up_to_date} canary"
+    else:
+        if counted.up_to_date + counted.stopping < counted.running:
+            yield f"{counted.up_to_date} up to date"
+        if service.idle_since_unix_ms:
+            yield "idle"
+    if service.is_retiring:
+        yield "retiring"
+    if counted.stopping:
+        yield f"{counted.stopping} stopping"
+    if counted.unreachable:
+        yield f"{counted.unreachable} unreachable"
+    if service.update_status.state in _PAUSES:
+        yield _PAUSES[service.update_status.state]
 
 
 def service_rows(
@@ -84,5 +102,7 @@ def service_rows(
 
 def note_idle(services: Iterable[Service]) -> None:
     """Says why idle services have neither tasks nor logs."""
-    for service in (service for service in services if service.idle_since_unix_ms):
+    for service in services:
+        if not service.idle_since_unix_ms:
+            continue
         note(f"{service.spec.annotations.name} is idle and has no tasks. A request to one of its routes starts it.")

@@ -17,7 +17,7 @@ from orch_model.services.runs import created_at_ms, last_run
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
-from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, TaskState
+from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortStatus, TaskState
 from orch_support.clock import now_unix_ms
 from orch_support.text import format_duration, natural_key
 
@@ -42,11 +42,7 @@ class _ListedTask(NamedTuple):
         return f"{state} (canary)" if self.is_canary else state
 
     def host_ports(self) -> str:
-        return ", ".join(
-            f"{port.host_ip or '*'}:{port.published_port}->{port.target_port}/{protocol_name(port.protocol)}"
-            for port in self.task.status.ports
-            if port.mode == PUBLISH_MODE_HOST
-        )
+        return ", ".join(_range_text(port, port) for port in self.task.status.ports if port.mode == PUBLISH_MODE_HOST)
 
 
 TASKS: Final = Listing[_ListedTask](
@@ -112,7 +108,8 @@ def _rollout_note(task: Task) -> str:
     if task.status.state == TaskState.TASK_STATE_RUNNING:
         if task.handover_since_unix_ms:
             return "serving until another task takes over"
-        if task.desired_state > TaskState.TASK_STATE_RUNNING and (delay_ms := fixed_stop_delay_ms(task)):
+        delay_ms = fixed_stop_delay_ms(task) if task.desired_state > TaskState.TASK_STATE_RUNNING else 0
+        if delay_ms:
             return f"serving for a stop delay of {delay_ms / 1000:g} s"
     is_live = task.desired_state <= TaskState.TASK_STATE_RUNNING
     return f"stop-first used: {task.stop_first_reason}" if task.stop_first_reason and is_live else ""
@@ -129,7 +126,8 @@ def _last_failures(tasks: Iterable[Task]) -> dict[tuple[str, Slot], Task]:
 def _restart_reason(task: Task, failures: Mapping[tuple[str, Slot], Task]) -> str:
     """Returns the failure that caused a restart, until the replacement task is running."""
     failed = failures.get((task.service_id, slot_of(task)))
-    if failed is None or not task.restart_count or task.status.state >= TaskState.TASK_STATE_RUNNING:
+    is_restarting = task.restart_count > 0 and task.status.state < TaskState.TASK_STATE_RUNNING
+    if failed is None or not is_restarting:
         return ""
     return f"{failed.status.error or state_name(failed.status.state)} ({task.restart_count} times in a row)"
 
@@ -189,26 +187,31 @@ def format_ports(ports: Iterable[PortConfig]) -> str:
 
 def join_ports(ports: Iterable[PortConfig]) -> str:
     """Formats ports as ``*:8080->80/tcp``, merging consecutive ones into ranges: ``*:80-81->80-81/tcp``."""
-    groups: list[list[int | str]] = []
+    ranges: list[list[PortConfig]] = []
     for port in sorted(ports, key=lambda item: (item.host_ip, item.protocol, item.target_port, item.published_port)):
-        protocol, host = protocol_name(port.protocol), port.host_ip or "*"
-        last = groups[-1] if groups else None
-        if (
-            last is not None
-            and last[0] == host
-            and last[1] == protocol
-            and last[3] == port.published_port - 1
-            and last[5] == port.target_port - 1
-        ):
-            last[3], last[5] = port.published_port, port.target_port
+        if ranges and _follows(port, ranges[-1][-1]):
+            ranges[-1].append(port)
         else:
-            groups.append(
-                [host, protocol, port.published_port, port.published_port, port.target_port, port.target_port]
-            )
-    return ", ".join(
-        f"{host}:{first if first == last else f'{first}-{last}'}->{low if low == high else f'{low}-{high}'}/{protocol}"
-        for host, protocol, first, last, low, high in groups
+            ranges.append([port])
+    return ", ".join(_range_text(each[0], each[-1]) for each in ranges)
+
+
+def _follows(port: PortConfig, previous: PortConfig) -> bool:
+    return (
+        port.host_ip == previous.host_ip
+        and protocol_name(port.protocol) == protocol_name(previous.protocol)
+        and port.published_port == previous.published_port + 1
+        and port.target_port == previous.target_port + 1
     )
+
+
+def _range_text(first: PortConfig | PortStatus, last: PortConfig | PortStatus) -> str:
+    published = str(first.published_port)
+    target = str(first.target_port)
+    if last is not first:
+        published += f"-{last.published_port}"
+        target += f"-{last.target_port}"
+    return f"{first.host_ip or '*'}:{published}->{target}/{protocol_name(first.protocol)}"
 
 
 def add_task_list_options(parser: argparse.ArgumentParser) -> None:

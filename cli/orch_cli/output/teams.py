@@ -89,7 +89,8 @@ def team_text(summary: TeamSummary) -> str:
 
 
 def _facts(summary: TeamSummary) -> Iterator[tuple[str, str]]:
-    team, row = summary.team, TEAMS.row(summary)
+    team = summary.team
+    row = TEAMS.row(summary)
     yield "Team", team.name
     yield "Members", row["Members"] or "none, or hidden because you are not an administrator"
     yield "Stacks", row["Stacks"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import operator
 import re
+from itertools import pairwise
 from typing import Any, Final
 
 from orch_model.templates.evaluation import LOGIC, Functions, go_text
@@ -46,8 +47,12 @@ def _formatted(value: Any, flags: str, verb: str) -> str:
 
 def _print(*values: object) -> str:
     """Joins values like Go's ``fmt.Sprint``, with a space where neither neighbour is a string."""
-    pairs = zip(("", *values), values, strict=False)
-    return "".join(("" if str in (type(last), type(value)) else " ") + go_text(value) for last, value in pairs)
+    text = ""
+    for previous, value in pairwise(("", *values)):
+        if not isinstance(previous, str) and not isinstance(value, str):
+            text += " "
+        text += go_text(value)
+    return text
 
 
 FUNCTIONS: Final[Functions] = {

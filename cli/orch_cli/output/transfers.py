@@ -38,14 +38,23 @@ def phase_name(transfer: ImageTransfer) -> str:
 
 def describe_transfer(transfer: ImageTransfer) -> str:
     """Returns a description such as ``pulling image from node-1, 120 of 416 MB``."""
-    text = f"{phase_name(transfer)} {transfer.volume or (f'layer {transfer.layer}' if transfer.layer else 'image')}"
+    image_part = f"layer {transfer.layer}" if transfer.layer else "image"
+    text = f"{phase_name(transfer)} {transfer.volume or image_part}"
     if transfer.peer and transfer.phase != ImageTransfer.PHASE_COMPRESSING:
         text += f" {_PREPOSITIONS.get(transfer.phase, 'from')} {transfer.peer}"
     if not transfer.total_bytes:
         return f"{text}, {format_size(transfer.done_bytes)}" if transfer.volume else text
-    scale, unit = next((pair for pair in _UNITS if transfer.total_bytes >= 10 * pair[0]), (1, "B"))
+    scale, unit = _unit_for(transfer.total_bytes)
     done = "" if transfer.phase == ImageTransfer.PHASE_UNPACKING else f"{transfer.done_bytes // scale} of "
     return f"{text}, {done}{transfer.total_bytes // scale} {unit}"
+
+
+def _unit_for(size_bytes: int) -> tuple[int, str]:
+    """Returns the size and name of the largest unit that leaves at least two digits."""
+    for scale, unit in _UNITS:
+        if size_bytes >= 10 * scale:
+            return scale, unit
+    return 1, "B"
 
 
 class TransferDisplay:
@@ -91,13 +100,15 @@ class TransferDisplay:
         line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(now_s - self._started_s)})"
         if self._stream.isatty():
             if transfer.volume and transfer.total_bytes:
-                line = f"[{'=' * (_BAR_WIDTH * transfer.done_bytes // transfer.total_bytes):{_BAR_WIDTH}}] {line}"
+                bar = "=" * (_BAR_WIDTH * transfer.done_bytes // transfer.total_bytes)
+                line = f"[{bar:{_BAR_WIDTH}}] {line}"
             self._lines[node] = line
             self._write("")
             return
         step = (transfer.phase, transfer.layer, transfer.done_bytes == transfer.total_bytes)
         last_step, logged_s = self._logged.get(node, (None, 0.0))
-        if self._logs and (step != last_step or now_s - logged_s >= LOG_INTERVAL_S):
+        is_due = step != last_step or now_s - logged_s >= LOG_INTERVAL_S
+        if self._logs and is_due:
             self._logged[node] = step, now_s
             self.message(line)
 

@@ -67,9 +67,11 @@ class Waiter:
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
-        self._started_s, self._started_unix_ms = time.monotonic(), now_unix_ms()
+        self._started_s = time.monotonic()
+        self._started_unix_ms = now_unix_ms()
         self._display: DeployProgress | None = None
-        self._is_interrupted, self._uncounted_s = False, 0.0
+        self._is_interrupted = False
+        self._uncounted_s = 0.0
         text = arguments.timeout
         try:
             self.timeout_s = (parse_duration_ms(text) if text else defaults.DEPLOY_TIMEOUT_MS) / 1000
@@ -108,18 +110,21 @@ class Waiter:
         if self._display is None:
             print_notice(notice)
         else:
-            self._display.notify(": ".join(filter(None, notice[:2])))
+            self._display.notify(": ".join(filter(None, (notice.what, notice.why))))
 
     async def follow(
         self, updates: AsyncGenerator[orch.Progress], stack: str = "", style: str = "auto"
     ) -> orch.Progress | None:
         """Shows a wait in a ``--progress`` style. Returns its last value, or None after Ctrl-C."""
-        display = self._display = make_progress("quiet" if self._arguments.quiet else style, stack, sys.stderr)
+        display = make_progress("quiet" if self._arguments.quiet else style, stack, sys.stderr)
+        self._display = display
 
         async def show() -> orch.Progress:
             async with aclosing(updates):
-                while not (progress := await anext(updates)).outcome:
+                progress = await anext(updates)
+                while not progress.outcome:
                     display.update(progress.services, self.elapsed_s, progress.transfers)
+                    progress = await anext(updates)
                 return progress
 
         try:
@@ -144,10 +149,12 @@ class Waiter:
         where: Any = {"stack": changed} if isinstance(changed, str) else {"service": [each.id for each in changed]}
         if self._arguments.detach or self._is_interrupted:
             return EXIT_OK
-        noted = {""}
+        noted: set[str] = set()
 
         def show(report: orch.RouteReport, waited_s: float) -> None:
-            text = f"Waiting for {report.waits_for}" if waited_s >= 1 and not self._arguments.quiet else ""
+            if waited_s < 1 or self._arguments.quiet:
+                return
+            text = f"Waiting for {report.waits_for}"
             if text not in noted:
                 noted.add(text)
                 note(text)
@@ -157,7 +164,8 @@ class Waiter:
             note("\nno longer waiting; follow the routes with `orch route ls`")
             return EXIT_OK
         statuses = (each.certificate for each in report.routes)
-        for url in {each.terms_url for each in statuses if each.terms_unix_ms >= self._started_unix_ms} - {""}:
+        just_accepted = {each.terms_url for each in statuses if each.terms_unix_ms >= self._started_unix_ms}
+        for url in filter(None, just_accepted):
             note(f"With its first order, the cluster has accepted the CA's terms of service: {url}")
         if not self._arguments.quiet:
             target = orch.find_target(self._arguments.host)
@@ -218,12 +226,11 @@ class Waiter:
                 EXIT_UNPLACEABLE: f"{subject} has left tasks that cannot be placed",
                 EXIT_UNREACHABLE: f"cannot confirm {subject}",
             }.get(status, f"{subject} did not converge")
-            advice = advice or (
-                UNREACHABLE_ADVICE
-                if status == EXIT_UNREACHABLE
-                else f"`orch status` shows what is wrong, and `{command}` every task"
-            )
-            note(format_error(what, progress.reasons, advice))
+            if status == EXIT_UNREACHABLE:
+                usual_advice = UNREACHABLE_ADVICE
+            else:
+                usual_advice = f"`orch status` shows what is wrong, and `{command}` every task"
+            note(format_error(what, progress.reasons, advice or usual_advice))
         return status
 
 

@@ -1,11 +1,15 @@
-"""Explains the state of one object: what led to it, and what it waits for."""
+"""Explains the state of one object: what led to it, and what it waits for.
+
+An explanation has three parts. The past comes from the events of the object and of those related to it. The present
+comes from its tasks. The problems are those of `orch status` that concern it.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
@@ -14,7 +18,15 @@ from orch_model.nodes import node_availability, node_status
 from orch_model.services import moves
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
-from orch_model.services.modes import desired_tasks, is_job, is_scheduled, monitor_ms, progress_deadline_ms, slot_of
+from orch_model.services.modes import (
+    Slot,
+    desired_tasks,
+    is_job,
+    is_scheduled,
+    monitor_ms,
+    progress_deadline_ms,
+    slot_of,
+)
 from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import is_waiting
@@ -30,7 +42,7 @@ from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL as DETAIL
 from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE as FAILURE
 from orch_proto.control_pb2 import EVENT_LEVEL_WARNING as WARNING
 from orch_proto.control_pb2 import ClusterEvent, EventLevel
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import Node, Refusal, Service, Stack, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.text import counted
 
@@ -75,66 +87,136 @@ class Explanation:
 
 def related_ids(snapshot: Snapshot, kind: Kind, object_id: str) -> set[str]:
     """Returns the IDs of the objects whose events explain a service or a task: its stack, its service and its nodes."""
-    if kind == "task" and (task := snapshot.tasks.get(object_id)):
+    if kind == "task" and object_id in snapshot.tasks:
+        task = snapshot.tasks[object_id]
         return {task.stack_id, task.service_id, task.node_id} - {""}
     service = snapshot.services.get(object_id)
     tasks = snapshot.tasks_by_service.get(object_id, ())
     return {service.stack_id if service else "", *(task.node_id for task in tasks)} - {""}
 
 
+class _Subject(NamedTuple):
+    """The object that is being explained."""
+
+    kind: Kind
+    id: str
+    name: str
+    state: str
+    present: Sequence[Step] = ()
+    #: The tasks of a service, or those of a task's slot.
+    tasks: Sequence[Task] = ()
+    stack_id: str = ""
+    #: The service of a task.
+    service_name: str = ""
+    #: When its service was created. Earlier events of related objects explain nothing.
+    since_unix_ms: int = 0
+
+
 def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
     """Explains an object. One that is gone is explained from `Snapshot.events` alone."""
-    own = [event for event in snapshot.events if event.object_id == object_id]
-    name, state = own[-1].object_name if own else object_id, "no longer exists"
-    tasks: Sequence[Task] = ()
-    present: Iterable[Step] = ()
-    owner, since_ms, stack_id = "", 0, ""
-    if kind == "node" and (node := snapshot.nodes.get(object_id)):
-        name, state = snapshot.node_name(object_id), f"is {node_status(node)} (availability: {node_availability(node)})"
-        present = _node_steps(snapshot, node)
-    elif kind == "stack" and (stack := snapshot.stacks.get(object_id)):
-        name, state, stack_id = stack.annotations.name, f"is at version {stack.current.number}", object_id
-        services = {
-            each.spec.annotations.name: each for each in snapshot.services.values() if each.stack_id == object_id
-        }
-        present = [Step(0, DETAIL, f"{key} {_service_state(snapshot, services[key])}") for key in sorted(services)]
-    elif kind == "service" and (service := snapshot.services.get(object_id)):
-        name, state = service.spec.annotations.name, _service_state(snapshot, service)
-        tasks = snapshot.tasks_by_service[object_id]
-        present = [*_service_steps(snapshot, service, tasks), *_waits(snapshot, tasks)]
-        since_ms, stack_id = service.meta.created_at_unix_ms, service.stack_id
-    elif kind == "task" and (task := snapshot.tasks.get(object_id)):
-        name, owner, stack_id = snapshot.task_name(task), task.service_name, task.stack_id
-        state = f"({task.id[:12]}) {_state(snapshot, task)}"
-        slot = (task.service_id, slot_of(task))
-        tasks = [each for each in snapshot.tasks.values() if (each.service_id, slot_of(each)) == slot]
-        present = _waits(snapshot, tasks)
-        since_ms = snapshot.services.get(task.service_id, task).meta.created_at_unix_ms
-    related = related_ids(snapshot, kind, object_id) | {each.id for each in tasks}
-    events = [
-        event
-        for event in snapshot.events
-        if (event.object_id == object_id and (event.level or kind == "task"))
-        or (event.level and kind in ("service", "stack") and event.attributes.get(kind) == name)
-        or (event.level and event.object_id in related and event.timestamp_unix_ms >= since_ms)
-    ]
-    if kind in ("service", "task"):  # of what happened to the stack, only the deploys that changed the service matter
-        changes = {event.index for event in events if event.kind == types.OBJECT_KIND_SERVICE}
-        events = [
-            event
-            for event in events
-            if event.kind != types.OBJECT_KIND_STACK or (event.action == "deployed" and event.index in changes)
-        ]
-    problems = with_causes(
-        find_problems(snapshot),
-        lambda each: (
-            each.key == NO_LEADER
-            or (each.kind, each.name) in ((kind, name), ("service", owner), ("container", owner))
-            or (kind == "stack" and each.stack == name)
-            or (kind == "node" and each.caused_by == f"node/{object_id}")
-        ),
+    subject = _find_subject(snapshot, kind, object_id)
+    past = _past(snapshot, _events_about(snapshot, subject), subject.tasks, subject.stack_id)
+    problems = with_causes(find_problems(snapshot), lambda problem: _concerns(problem, subject))
+    return Explanation(kind, subject.name, subject.state, [*past, *_shortened(subject.present)], problems)
+
+
+def _find_subject(snapshot: Snapshot, kind: Kind, object_id: str) -> _Subject:
+    if kind == "node" and object_id in snapshot.nodes:
+        return _node_subject(snapshot, snapshot.nodes[object_id])
+    if kind == "stack" and object_id in snapshot.stacks:
+        return _stack_subject(snapshot, snapshot.stacks[object_id])
+    if kind == "service" and object_id in snapshot.services:
+        return _service_subject(snapshot, snapshot.services[object_id])
+    if kind == "task" and object_id in snapshot.tasks:
+        return _task_subject(snapshot, snapshot.tasks[object_id])
+    names = [event.object_name for event in snapshot.events if event.object_id == object_id]
+    return _Subject(kind, object_id, names[-1] if names else object_id, "no longer exists")
+
+
+def _node_subject(snapshot: Snapshot, node: Node) -> _Subject:
+    state = f"is {node_status(node)} (availability: {node_availability(node)})"
+    return _Subject("node", node.id, snapshot.node_name(node.id), state, list(_node_steps(snapshot, node)))
+
+
+def _stack_subject(snapshot: Snapshot, stack: Stack) -> _Subject:
+    services = {each.spec.annotations.name: each for each in snapshot.services.values() if each.stack_id == stack.id}
+    present = [Step(0, DETAIL, f"{name} {_service_state(snapshot, services[name])}") for name in sorted(services)]
+    state = f"is at version {stack.current.number}"
+    return _Subject("stack", stack.id, stack.annotations.name, state, present, stack_id=stack.id)
+
+
+def _service_subject(snapshot: Snapshot, service: Service) -> _Subject:
+    tasks = snapshot.tasks_by_service[service.id]
+    return _Subject(
+        "service",
+        service.id,
+        service.spec.annotations.name,
+        _service_state(snapshot, service),
+        present=[
+            *_service_steps(snapshot, service),
+            *_rollout_steps(snapshot, service, tasks),
+            *_waits(snapshot, tasks),
+        ],
+        tasks=tasks,
+        stack_id=service.stack_id,
+        since_unix_ms=service.meta.created_at_unix_ms,
     )
-    return Explanation(kind, name, state, [*_past(snapshot, events, tasks, stack_id), *_first(list(present))], problems)
+
+
+def _task_subject(snapshot: Snapshot, task: Task) -> _Subject:
+    slot = _slot_key(task)
+    tasks = [each for each in snapshot.tasks.values() if _slot_key(each) == slot]
+    return _Subject(
+        "task",
+        task.id,
+        snapshot.task_name(task),
+        f"({task.id[:12]}) {_state(snapshot, task)}",
+        present=list(_waits(snapshot, tasks)),
+        tasks=tasks,
+        stack_id=task.stack_id,
+        service_name=task.service_name,
+        # The service of a standalone container is usually not in the snapshot.
+        since_unix_ms=snapshot.services.get(task.service_id, task).meta.created_at_unix_ms,
+    )
+
+
+def _slot_key(task: Task) -> tuple[str, Slot]:
+    return task.service_id, slot_of(task)
+
+
+def _concerns(problem: ClusterProblem, subject: _Subject) -> bool:
+    if problem.key == NO_LEADER:
+        return True  # everything else may be out of date
+    if (problem.kind, problem.name) == (subject.kind, subject.name):
+        return True
+    if subject.kind == "stack":
+        return problem.stack == subject.name
+    if subject.kind == "node":
+        return problem.caused_by == f"node/{subject.id}"
+    return problem.kind in ("service", "container") and problem.name == subject.service_name
+
+
+def _events_about(snapshot: Snapshot, subject: _Subject) -> list[ClusterEvent]:
+    related = related_ids(snapshot, subject.kind, subject.id) | {task.id for task in subject.tasks}
+
+    def is_relevant(event: ClusterEvent) -> bool:
+        is_own = event.object_id == subject.id
+        if event.level == DETAIL:
+            return is_own and subject.kind == "task"
+        names_subject = subject.kind in ("service", "stack") and event.attributes.get(subject.kind) == subject.name
+        is_related = event.object_id in related and event.timestamp_unix_ms >= subject.since_unix_ms
+        return is_own or names_subject or is_related
+
+    events = list(filter(is_relevant, snapshot.events))
+    if subject.kind not in ("service", "task"):
+        return events
+    # Of what happened to the stack, only the deploys that changed the service matter. Both events have the same index.
+    changes = {event.index for event in events if event.kind == types.OBJECT_KIND_SERVICE}
+    return [
+        event
+        for event in events
+        if event.kind != types.OBJECT_KIND_STACK or (event.action == "deployed" and event.index in changes)
+    ]
 
 
 def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Task], stack_id: str) -> list[Step]:
@@ -144,7 +226,8 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
         for event in events
     ]
     told = {event.object_id for event in events if event.action in ("deployed", "failed", "rejected")}
-    if (stack := snapshot.stacks.get(stack_id)) and stack_id not in told:
+    stack = snapshot.stacks.get(stack_id)
+    if stack and stack_id not in told:
         text = f"{stack.annotations.name} version {stack.current.number} deployed by {stack.current.author}"
         steps.append(Step(stack.current.deployed_at_unix_ms, CHANGE, text))
     for task in tasks:
@@ -154,6 +237,7 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
             steps.append(
                 Step(task.status.timestamp_unix_ms, FAILURE, f"{snapshot.task_name(task)} {describe_event(event)}")
             )
+    # Each outage stays in its place. Otherwise a node would become ready before it went down.
     outages = {step.text for step, event in zip(steps, events, strict=False) if event.kind == types.OBJECT_KIND_NODE}
     steps.sort(key=lambda step: step.time_unix_ms)
     return _without_repeats(steps, outages)[-_PAST_STEPS:]
@@ -161,16 +245,21 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
 
 def _without_repeats(steps: Sequence[Step], kept: Container[str]) -> list[Step]:
     """Counts repeated failures at the last one, so that a crash loop does not push out the deploy that caused it."""
-    keys = [each.text if each.level >= WARNING and each.text not in kept else index for index, each in enumerate(steps)]
-    counts, last = Counter(keys), {key: position for position, key in enumerate(keys)}
-    return [
-        replace(step, text=f"{step.text} ({counts[key]} times)") if counts[key] > 1 else step
-        for position, (key, step) in enumerate(zip(keys, steps, strict=True))
-        if last[key] == position
-    ]
+    totals = Counter(step.text for step in steps if step.level >= WARNING)
+    seen: Counter[str] = Counter()
+    result = []
+    for step in steps:
+        is_repeated_failure = step.level >= WARNING and totals[step.text] > 1
+        if not is_repeated_failure or step.text in kept:
+            result.append(step)
+            continue
+        seen[step.text] += 1
+        if seen[step.text] == totals[step.text]:
+            result.append(replace(step, text=f"{step.text} ({totals[step.text]} times)"))
+    return result
 
 
-def _first(steps: list[Step]) -> list[Step]:
+def _shortened(steps: Sequence[Step]) -> Sequence[Step]:
     others = len(steps) - _PRESENT_STEPS
     return steps if others <= 0 else [*steps[:_PRESENT_STEPS], Step(0, DETAIL, f"and {others} more")]
 
@@ -179,10 +268,15 @@ def _state_name(task: Task) -> str:
     return enum_word(types.TaskState, task.status.state)
 
 
+def _is_unreachable(snapshot: Snapshot, task: Task) -> bool:
+    return is_on_node(task) and task.node_id in snapshot.down
+
+
 def _state(snapshot: Snapshot, task: Task) -> str:
-    is_unknown = is_on_node(task) and task.node_id in snapshot.down
     where = f" on {snapshot.node_name(task.node_id)}" if task.node_id else ""
-    return ("is unreachable" if is_unknown else _ENDINGS.get(task.status.state, f"is {_state_name(task)}")) + where
+    if _is_unreachable(snapshot, task):
+        return f"is unreachable{where}"
+    return _ENDINGS.get(task.status.state, f"is {_state_name(task)}") + where
 
 
 def _service_state(snapshot: Snapshot, service: Service) -> str:
@@ -195,14 +289,15 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
         return "is idle: the next request to one of its routes starts it"
     if is_scheduled(service):
         run = active_run(service)
-        return f"is a scheduled job: {f'{describe_run(run)}; ' if run else ''}{describe_schedule(service)}"
+        current = f"{describe_run(run)}; " if run else ""
+        return f"is a scheduled job: {current}{describe_schedule(service)}"
     if is_job(service):
         done = count_slots(service, snapshot.tasks_by_service[service.id])[SlotState.COMPLETED]
         return f"has completed {done} of {counted(desired_tasks(service) or 0, 'task')}"
     return f"has {running} of {counted(desired_tasks(service) or 0, 'replica')} running"
 
 
-def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Iterator[Step]:
+def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
     if is_waiting(service):
         yield Step(0, WARNING, f"{service.spec.annotations.name} {service.wait.message}")
     if partner := partner_of(service.spec.task):
@@ -211,9 +306,16 @@ def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
     if sharers := [each.annotations.name for each in peers if partner_of(each.task) == service.spec.annotations.name]:
         yield Step(0, DETAIL, f"its tasks are placed and replaced together with {', '.join(sorted(sharers))}, as pods")
     if service.spec.HasField("autoscale") and not service.idle_since_unix_ms:
-        bounds, reason = service.spec.autoscale, snapshot.autoscaling.get(service.id, "its usage is not known yet")
-        reason = reason if desired_tasks(service) else "autoscaling is suspended while it is scaled to 0"
+        bounds = service.spec.autoscale
+        if desired_tasks(service):
+            reason = snapshot.autoscaling.get(service.id, "its usage is not known yet")
+        else:
+            reason = "autoscaling is suspended while it is scaled to 0"
         yield Step(0, DETAIL, f"it autoscales from {bounds.min_replicas} to {bounds.max_replicas} replicas: {reason}")
+
+
+def _rollout_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Iterator[Step]:
+    """Yields how far an update or rollback has come, and the timers that are running."""
     status = service.update_status
     if status.state not in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):
         return
@@ -221,7 +323,8 @@ def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
         yield Step(0, CHANGE, status.message)
         return
     is_update = status.state == types.UPDATE_STATE_UPDATING
-    noun, config = ("update", service.spec.update) if is_update else ("rollback", service.spec.rollback)
+    noun = "update" if is_update else "rollback"
+    config = service.spec.update if is_update else service.spec.rollback
     done = count_tasks(service, tasks, snapshot.down).up_to_date
     yield Step(0, CHANGE, f"the {noun} has reached {done} of {counted(desired_tasks(service) or 0, 'replica')}")
     new = [task for task in tasks if task.meta.created_at_unix_ms >= status.started_at_unix_ms]
@@ -239,49 +342,59 @@ def _service_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
 
 def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
     """Yields what each task waits for, and the task that it replaces."""
-    previous: dict[object, Task] = {}
-    told: list[Sequence[object]] = []
+    previous: dict[tuple[str, Slot], Task] = {}
+    told_refusals: list[Sequence[Refusal]] = []
     stranded: Counter[str] = Counter()
     for task in sorted(tasks, key=lambda task: (task.service_name, task.slot, task.meta.created_at_unix_ms)):
-        name, status, slot = snapshot.task_name(task), task.status, (task.service_id, slot_of(task))
-        before, previous[slot] = previous.get(slot), task
-        restart = f" (restart {task.restart_count})" if task.restart_count else ""
-        if restart and before and task.desired_state <= TASK_STATE_RUNNING:
+        name = snapshot.task_name(task)
+        before = previous.get(_slot_key(task))
+        previous[_slot_key(task)] = task
+        should_run = task.desired_state <= TASK_STATE_RUNNING
+        is_restart = should_run and task.restart_count > 0
+        if is_restart and before:
             yield Step(0, DETAIL, f"{name} replaces task {before.id[:12]}, which ended: {failure_text(before)}")
-        is_unreachable = is_on_node(task) and task.node_id in snapshot.down
-        if is_unreachable and task.desired_state > TASK_STATE_RUNNING:
-            stranded[task.node_id] += 1
-        elif is_unreachable:
-            text = f"{name} {_state(snapshot, task)}, and is not replaced"
-            yield Step(0, WARNING, text, until_unix_ms=snapshot.replaced_at_unix_ms(task))
+        if _is_unreachable(snapshot, task):
+            if should_run:
+                text = f"{name} {_state(snapshot, task)}, and is not replaced"
+                yield Step(0, WARNING, text, until_unix_ms=snapshot.replaced_at_unix_ms(task))
+            else:
+                stranded[task.node_id] += 1  # they all wait for the same thing, so they share a step
         elif is_stopping(task):
-            yield Step(0, DETAIL, f"{name} is stopping on {snapshot.node_name(task.node_id)}: {status.message}")
-        elif task.desired_state > TASK_STATE_RUNNING:
-            continue
-        elif task.not_before_unix_ms > snapshot.now_unix_ms:
-            text = f"{name}{restart} waits for its restart delay"
-            yield Step(0, WARNING, text, until_unix_ms=task.not_before_unix_ms)
-        elif task.refusals in told:
-            yield Step(0, WARNING, f"{name} has no node, for the same reasons")
-        elif task.refusals:
-            yield Step(0, WARNING, f"{name} has no node")
-            for each in task.refusals:
-                source = "" if each.volume or not each.node_ids else f"the {each.filter} filter refuses "
-                yield Step(0, WARNING, source + refusal_text(snapshot, task, each))
-            told.append(task.refusals)
-        elif status.state != TASK_STATE_RUNNING:
-            why = status.error or status.health.last_output.strip() or status.message
-            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}: {why}")
-        elif (why := task_note(task)) or task.restart_count:
-            yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}{why and f': {why}'}")
-    yield from (_stranded(snapshot, node_id, count) for node_id, count in stranded.items())
+            yield Step(0, DETAIL, f"{name} is stopping on {snapshot.node_name(task.node_id)}: {task.status.message}")
+        elif should_run:
+            yield from _live_task_steps(snapshot, task, told_refusals)
+    for node_id, count in stranded.items():
+        yield _stranded(snapshot, node_id, count)
+
+
+def _live_task_steps(snapshot: Snapshot, task: Task, told_refusals: list[Sequence[Refusal]]) -> Iterator[Step]:
+    """Yields nothing for a task that simply runs. Adds the refusals that it spells out to `told_refusals`."""
+    name = snapshot.task_name(task)
+    restart = f" (restart {task.restart_count})" if task.restart_count else ""
+    if task.not_before_unix_ms > snapshot.now_unix_ms:
+        yield Step(0, WARNING, f"{name}{restart} waits for its restart delay", until_unix_ms=task.not_before_unix_ms)
+    elif task.refusals in told_refusals:
+        yield Step(0, WARNING, f"{name} has no node, for the same reasons")
+    elif task.refusals:
+        yield Step(0, WARNING, f"{name} has no node")
+        for each in task.refusals:
+            source = "" if each.volume or not each.node_ids else f"the {each.filter} filter refuses "
+            yield Step(0, WARNING, source + refusal_text(snapshot, task, each))
+        told_refusals.append(task.refusals)
+    elif task.status.state != TASK_STATE_RUNNING:
+        why = task.status.error or task.status.health.last_output.strip() or task.status.message
+        yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}: {why}")
+    elif note := task_note(task):
+        yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}: {note}")
+    elif task.restart_count:
+        yield Step(0, DETAIL, f"{name}{restart} {_state(snapshot, task)}")
 
 
 def task_note(task: Task) -> str:
     """Says why a task moves or is replaced, and which devices it holds. Empty for an ordinary task."""
     devices = ", ".join(device.name for device in task.assigned_devices) if is_on_node(task) else ""
     why = moves.describe(task.move) if task.move.state else replacement_reason(task)
-    return "; ".join(filter(None, (why, devices and f"has {devices}")))
+    return "; ".join(filter(None, (why, f"has {devices}" if devices else "")))
 
 
 def _stranded(snapshot: Snapshot, node_id: str, count: int) -> Step:
@@ -293,11 +406,13 @@ def _node_steps(snapshot: Snapshot, node: Node) -> Iterator[Step]:
     tasks = [task for task in snapshot.tasks.values() if task.node_id == node.id and is_on_node(task)]
     if node.id not in snapshot.down:
         yield Step(0, DETAIL, f"it has {counted(len(tasks), 'task')}")
-    slots = {(task.service_id, slot_of(task)) for task in tasks if task.desired_state > TASK_STATE_RUNNING}
+    leaving_slots = {_slot_key(task) for task in tasks if task.desired_state > TASK_STATE_RUNNING}
+    # Tasks elsewhere matter if this node was refused for them, or if they replace one of its tasks.
     for task in snapshot.tasks.values():
-        is_waiting = any(node.id in each.node_ids for each in task.refusals)
-        if task.node_id != node.id and is_active(task) and (is_waiting or (task.service_id, slot_of(task)) in slots):
-            reasons = (refusal_text(snapshot, task, each) for each in task.refusals if node.id in each.node_ids)
+        if task.node_id == node.id or not is_active(task):
+            continue
+        reasons = [refusal_text(snapshot, task, each) for each in task.refusals if node.id in each.node_ids]
+        if reasons or _slot_key(task) in leaving_slots:
             text = ": ".join([f"{snapshot.task_name(task)} {_state(snapshot, task)}", *reasons])
-            yield Step(0, WARNING if is_waiting else DETAIL, text)
+            yield Step(0, WARNING if reasons else DETAIL, text)
     yield from _waits(snapshot, tasks)

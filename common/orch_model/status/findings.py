@@ -74,9 +74,12 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
         return unhealthy(service, cause)
     if status.reason == types.FAILURE_REASON_IMAGE:
         image = task.spec.container.image
-        advice, command = "Check its name and tag, and run `orch login` if it is private.", f"orch pull {quote(image)}"
-        if task.spec.container.image_digest.startswith("sha256:"):  # it came from no registry
-            advice, command = "Bring back a node that has it, or build or load it and deploy again.", "orch image ls"
+        advice = "Check its name and tag, and run `orch login` if it is private."
+        command = f"orch pull {quote(image)}"
+        # Such an image came from no registry, and a pull could fetch a stranger's image of the same name.
+        if task.spec.container.image_digest.startswith("sha256:"):
+            advice = "Bring back a node that has it, or build or load it and deploy again."
+            command = "orch image ls"
         return Finding("image", f"cannot get its image {image}", cause, advice, command)
     if status.state == types.TASK_STATE_REJECTED or not status.container.started_at_unix_ms:
         return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", "")
@@ -104,7 +107,8 @@ def out_of_memory(service: Service, cause: str) -> Finding:
     """Describes kills for lack of memory."""
     limit = service.spec.task.resources.limits.memory_bytes
     if not limit or is_standalone(service):
-        advice, command = "Give it more memory, or make it use less.", "orch stats --no-stream"
+        advice = "Give it more memory, or make it use less."
+        command = "orch stats --no-stream"
     else:
         advice = "Give it more memory, or make it use less. This command doubles its limit."
         if service.stack_id:
@@ -146,7 +150,8 @@ def on_down_node(snapshot: Snapshot, task: Task) -> Finding:
 def refusal_text(snapshot: Snapshot, task: Task, refusal: Refusal) -> str:
     """Says what the scheduler has against some nodes, such as ``node-1, node-2: insufficient memory``."""
     names = ", ".join(sorted(map(snapshot.node_name, refusal.node_ids)))
-    if (others := refusal.node_count - len(refusal.node_ids)) > 0:
+    others = refusal.node_count - len(refusal.node_ids)
+    if others > 0:
         names += f" and {others} more"
     is_down = refusal.filter == "ready" and all(each in snapshot.down for each in refusal.node_ids)
     reason = "down" if is_down else refusal.reason
@@ -158,7 +163,8 @@ def refusal_text(snapshot: Snapshot, task: Task, refusal: Refusal) -> str:
 
 
 def _reservations(task: Task) -> str:
-    reserved, amounts = task.spec.resources.reservations, []
+    reserved = task.spec.resources.reservations
+    amounts = []
     if reserved.memory_bytes:
         amounts.append(as_size(reserved.memory_bytes))
     if reserved.nano_cpus:
@@ -176,8 +182,9 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
     refusals = sorted(task.refusals, key=lambda each: each.filter != "resource")
     reasons = "; ".join(refusal_text(snapshot, task, each) for each in refusals)
     cause = f"{snapshot.task_name(task)} cannot be placed: {reasons or task.status.error or task.status.message}"
-    if volume := next((each.volume for each in refusals if each.volume), ""):
-        finding = _waiting_for_data(snapshot, task, volume, cause)
+    volumes = [each.volume for each in refusals if each.volume]
+    if volumes:
+        finding = _waiting_for_data(snapshot, task, volumes[0], cause)
     else:
         finding = _without_node(task, cause)
         if caused_by:
@@ -226,12 +233,17 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     """Describes a paused update or rollback. `caused_by` is the service's problem that has paused it, if any."""
     status = service.update_status
     is_update = status.state == types.UPDATE_STATE_PAUSED
-    advice, command = "Continue it when you are ready.", f"orch service resume {_name(service)}"
-    if (caused_by or is_paused_by_failure(service)) and is_update and can_roll_back(service):
+    advice = "Continue it when you are ready."
+    command = f"orch service resume {_name(service)}"
+    has_failed = bool(caused_by) or is_paused_by_failure(service)
+    offers_rollback = is_update and can_roll_back(service)
+    # After a failure, resuming would spread it, so that command moves into the advice.
+    if has_failed and offers_rollback:
         advice = f"Roll back, or deploy a corrected version. `{command}` continues despite the failure."
         command = f"orch service rollback {_name(service)}"
     elif caused_by:
-        advice, command = f"Deploy a corrected version. `{command}` continues despite the failure.", ""
+        advice = f"Deploy a corrected version. `{command}` continues despite the failure."
+        command = ""
     return Finding(
         "update",
         "has a paused update" if is_update else "has a paused rollback",
@@ -289,7 +301,8 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
 
 def at_maximum(service: Service) -> Finding | None:
     """Describes an autoscaled service that has needed more than its `max` for a calm period."""
-    config, since_ms = service.spec.autoscale, service.autoscale.short_since_unix_ms
+    config = service.spec.autoscale
+    since_ms = service.autoscale.short_since_unix_ms
     if not since_ms or service.spec.mode.replicated.replicas != config.max_replicas:
         return None
     cause = f"its usage is above the target, and x-orch.autoscale.max is {config.max_replicas}"

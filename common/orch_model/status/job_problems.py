@@ -20,17 +20,16 @@ from orch_proto.objects_pb2 import (
 
 def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
     """Describes the last trouble of a scheduled job, until a later run has succeeded."""
-    status, name, active = service.job_status, quote(service.spec.annotations.name), active_run(service)
+    status = service.job_status
+    name = quote(service.spec.annotations.name)
     command = f"orch job history {name}"
-    for run in status.runs if active else ():
-        is_held_up = active and run.outcome == RUN_OUTCOME_SKIPPED and run.due_unix_ms > active.started_at_unix_ms
-        if is_held_up and snapshot.now_unix_ms >= run.due_unix_ms + defaults.STATUS_STARTING_MS:
-            advice = f"If it hangs, replace it with `orch service restart {name}`, and give the schedule a timeout."
-            return Finding("run", "skips runs", describe_run(run), advice, command, since_unix_ms=run.due_unix_ms)
-    trouble = status.trouble if status.HasField("trouble") else _recent_trouble(snapshot, service)
-    if trouble is None or is_suspended(service):
+    if run := _held_up_run(snapshot, service):
+        advice = f"If it hangs, replace it with `orch service restart {name}`, and give the schedule a timeout."
+        return Finding("run", "skips runs", describe_run(run), advice, command, since_unix_ms=run.due_unix_ms)
+    run = status.trouble if status.HasField("trouble") else _recent_trouble(snapshot, service)
+    if run is None or is_suspended(service):
         return None
-    run, advice = trouble, f"This clears when another run succeeds. `orch job run {name}` starts one now."
+    advice = f"This clears when another run succeeds. `orch job run {name}` starts one now."
     return Finding(
         "run",
         "has a failed run" if run.number else "has missed a run",
@@ -38,13 +37,27 @@ def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
         advice if status.HasField("trouble") else "A later run has succeeded.",
         command,
         task=snapshot.tasks.get(run.task_id),
-        since_unix_ms=run.started_at_unix_ms + run.duration_ms or run.due_unix_ms,
+        since_unix_ms=(run.started_at_unix_ms + run.duration_ms) or run.due_unix_ms,
     )
+
+
+def _held_up_run(snapshot: Snapshot, service: Service) -> JobRun | None:
+    """Returns a run that was skipped a while ago for the active one, which has still not ended."""
+    active = active_run(service)
+    if active is None:
+        return None
+    for run in service.job_status.runs:
+        is_held_up = run.outcome == RUN_OUTCOME_SKIPPED and run.due_unix_ms > active.started_at_unix_ms
+        if is_held_up and snapshot.now_unix_ms >= run.due_unix_ms + defaults.STATUS_STARTING_MS:
+            return run
+    return None
 
 
 def _recent_trouble(snapshot: Snapshot, service: Service) -> JobRun | None:
     """Returns a failed or missed run that a success has followed too soon for anybody to be told."""
-    for run in reversed(service.job_status.runs) if snapshot.run_trouble_lasts_ms else ():
+    if not snapshot.run_trouble_lasts_ms:
+        return None
+    for run in reversed(service.job_status.runs):
         if run.outcome not in (RUN_OUTCOME_RUNNING, RUN_OUTCOME_SUCCEEDED, RUN_OUTCOME_SKIPPED):
             return run
         if run.number and abs(snapshot.now_unix_ms - run.started_at_unix_ms) >= snapshot.run_trouble_lasts_ms:

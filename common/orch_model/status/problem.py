@@ -55,10 +55,11 @@ def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterPr
     """Returns the problems that match and those that they follow from, in the same order."""
     causes = {each.key: each.caused_by for each in problems}
     keys: set[str] = set()
-    for key in (each.key for each in problems if matches(each)):
+    for problem in filter(matches, problems):
+        key = problem.key
         while key in causes and key not in keys:
             keys.add(key)
-            key = causes[key]  # noqa: PLW2901
+            key = causes[key]
     return [each for each in problems if each.key in keys]
 
 
@@ -70,3 +71,8 @@ def sentence(advice: str) -> str:
 def duration(length_ms: int) -> str:
     """Formats a duration for the middle of a sentence."""
     return format_duration(length_ms / 1000).lower()
+
+
+def expiry(left_ms: int) -> str:
+    """Says when something expires, as the rest of a sentence about it."""
+    return f"expires in {duration(left_ms)}" if left_ms > 0 else "has expired"

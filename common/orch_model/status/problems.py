@@ -10,7 +10,7 @@ from typing import Final, get_args
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
 from orch_model.status.findings import FAULT_ADVICE
-from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration, sentence
+from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration, expiry, sentence
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.snapshot import Snapshot
@@ -50,16 +50,18 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
     """
     settled = settled or Settled()
     lost = {each.node_id for each in snapshot.info.members if not each.reachable and not each.learner}
-    nodes = {
-        key: problem
-        for key, node in snapshot.nodes.items()
-        if (key not in settled.nodes or key in lost)
-        and (problem := _node_problem(snapshot, node, is_lost_manager=key in lost))
-    }
+    nodes: dict[str, ClusterProblem] = {}
+    for node_id, node in snapshot.nodes.items():
+        # Whether a manager is reachable comes from `info`, so that can change while its node does not.
+        if node_id in settled.nodes and node_id not in lost:
+            continue
+        if problem := _node_problem(snapshot, node, is_lost_manager=node_id in lost):
+            nodes[node_id] = problem
     settled.nodes = snapshot.nodes.keys() - nodes.keys()
     services = service_problems(snapshot, nodes, settled.services)
     found = [
         *_managers(snapshot, nodes),
+        *_etcd(snapshot),
         *upgrade_problems(snapshot),
         *nodes.values(),
         *_certificates(snapshot, nodes),
@@ -78,6 +80,7 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
     """Returns one problem with one key, because a manager that loses power is unreachable first and down later."""
     is_down = node.id in snapshot.down
     is_drained = node.spec.availability == NODE_AVAILABILITY_DRAIN
+    # A drained node that is down is under maintenance.
     needs_attention = not is_drained if is_down else bool(node_problems(node))
     if not needs_attention and not is_lost_manager:
         return None
@@ -85,14 +88,18 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
     since_ms = node.status.since_unix_ms if is_down else 0
     severity = _WARNING if is_drained or node.description.stop_reason else _CRITICAL
     command = f"orch explain {quote(name)}"
-    if is_down and node.description.stop_reason == NODE_STOP_REASON_LEAVE and not is_lost_manager:
-        summary, cause = "has left the cluster", "`orch cluster leave` was run on it"
-        advice, command = "Remove it from the list of nodes.", f"orch node rm {quote(name)}"
+    has_left = is_down and node.description.stop_reason == NODE_STOP_REASON_LEAVE
+    if has_left and not is_lost_manager:
+        summary = "has left the cluster"
+        cause = "`orch cluster leave` was run on it"
+        advice = "Remove it from the list of nodes."
+        command = f"orch node rm {quote(name)}"
     elif is_down:
         summary = f"has been down for {duration(snapshot.now_unix_ms - since_ms)}"
-        cause = (
-            "its host was shut down" if node.description.stop_reason else node.status.message or "it does not answer"
-        )
+        if node.description.stop_reason:
+            cause = "its host was shut down"
+        else:
+            cause = node.status.message or "it does not answer"
         removal = f"`orch node rm {name}`"
         if is_lost_manager:
             removal = f"`orch node demote {name}`, then {removal}"
@@ -101,12 +108,16 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
             "which says what to do about its data."
         )
     elif is_lost_manager:
-        summary, cause = "is unreachable as a manager", f"its manager does not answer at {node.manager.address}"
-        advice, command = "Check its power, its network and orchd.", "orch cluster info"
+        summary = "is unreachable as a manager"
+        cause = f"its manager does not answer at {node.manager.address}"
+        advice = "Check its power, its network and orchd."
+        command = "orch cluster info"
         if snapshot.info.cluster.spec.autolock:
             advice += " After a restart, run `orch cluster unlock` on it."
     else:
-        severity, summary, cause = _WARNING, "cannot start tasks", node_problems(node)
+        severity = _WARNING
+        summary = "cannot start tasks"
+        cause = node_problems(node)
         advice = "Its tasks keep running. Look at orchd's log on that host. If a disk is full, see what uses it."
         command = f"orch system df --node {quote(name)}"
     return ClusterProblem(
@@ -131,7 +142,7 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "orch --stale cluster info",
             since_unix_ms=snapshot.now_unix_ms - info.no_leader_for_ms,
         )
-    elif len(voters) > 1 and not info.tolerates:
+    elif len(voters) > 1 and not info.tolerates:  # a single manager is a choice
         yield ClusterProblem(
             "cluster/tolerance",
             _WARNING,
@@ -143,9 +154,14 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             "orch cluster info" if lost else "orch node ls",
             caused_by=next((nodes[each].key for each in lost if each in nodes), ""),
         )
-    for subject in dict.fromkeys(each.subject for each in info.datastore.findings if not each.note):
-        found = [each for each in info.datastore.findings if each.subject == subject and not each.note]
-        is_full = subject == "space" and info.datastore.full
+
+
+def _etcd(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    datastore = snapshot.info.datastore
+    findings = [each for each in datastore.findings if not each.note]
+    for subject in dict.fromkeys(each.subject for each in findings):
+        found = [each for each in findings if each.subject == subject]
+        is_full = subject == "space" and datastore.full
         yield ClusterProblem(
             f"cluster/etcd/{subject}",
             _CRITICAL if is_full else _WARNING,
@@ -164,13 +180,14 @@ def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> It
     due_ms = snapshot.now_unix_ms + lifetime_ms * (1 - defaults.RENEWAL_LATEST) / 2
     for node in snapshot.nodes.values():
         if 0 < node.certificate.not_after_unix_ms < due_ms:
-            name, left_ms = snapshot.node_name(node.id), node.certificate.not_after_unix_ms - snapshot.now_unix_ms
+            name = snapshot.node_name(node.id)
+            left_ms = node.certificate.not_after_unix_ms - snapshot.now_unix_ms
             yield ClusterProblem(
                 f"node/{node.id}/certificate",
                 _WARNING,
                 "node",
                 name,
-                f"has a certificate that {f'expires in {duration(left_ms)}' if left_ms > 0 else 'has expired'}",
+                f"has a certificate that {expiry(left_ms)}",
                 "the node has not renewed it",
                 "Check its clock, its network and orchd's log. With an expired certificate, it must join again.",
                 f"orch node inspect {quote(name)}",
@@ -182,10 +199,15 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
     """Yields the failed deploys that can be undone. For a first deploy, the problems of its services say it all."""
     keys = {each.key for each in services}
     roots_first = sorted(services, key=lambda each: each.caused_by in keys)
-    causes = {each.stack: each for each in reversed(roots_first)}
+    causes: dict[str, ClusterProblem] = {}
+    for problem in roots_first:
+        causes.setdefault(problem.stack, problem)
     for stack in snapshot.stacks.values():
-        name, version = stack.annotations.name, stack.current
-        if version.atomic.refusal and not version_has_run(version) and not stack.pending_delete:
+        if stack.pending_delete:
+            continue
+        name = stack.annotations.name
+        version = stack.current
+        if version.atomic.refusal and not version_has_run(version):
             yield ClusterProblem(
                 f"stack/{name}/deploy",
                 _WARNING,
@@ -199,11 +221,13 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 stack=name,
             )
             continue
-        if version.outcome != RELEASE_OUTCOME_FAILED or stack.pending_delete:
+        if version.outcome != RELEASE_OUTCOME_FAILED:
             continue
         if version.restored_version:  # undoing a rollback would bring back what the user has just given up
             continue
-        if (cause := causes.get(name)) and (earlier := next(filter(version_has_run, stack.history), None)):
+        cause = causes.get(name)
+        earlier = next(filter(version_has_run, stack.history), None)
+        if cause and earlier:
             yield ClusterProblem(
                 f"stack/{name}/deploy",
                 _WARNING,
@@ -230,22 +254,29 @@ def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     for kind, name, fault in faults:
         if fault:
             command = "orch cluster info" if kind == "cluster" else f"orch {kind} inspect {quote(name)}"
-            key, stack = f"{kind}/{name}/fault", name if kind == "stack" else ""
+            key = f"{kind}/{name}/fault"
+            stack = name if kind == "stack" else ""
             yield ClusterProblem(key, _WARNING, kind, name, "is faulted", fault, FAULT_ADVICE, command, stack=stack)
 
 
 def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     for key, node in snapshot.nodes.items():
         if node.description.device_problems and key not in snapshot.down:
-            name, cause = snapshot.node_name(key), "; ".join(node.description.device_problems[:3])
-            advice, command = "Correct or remove the specification.", f"orch node inspect {quote(name)}"
+            name = snapshot.node_name(key)
+            cause = "; ".join(node.description.device_problems[:3])
+            advice = "Correct or remove the specification."
+            command = f"orch node inspect {quote(name)}"
             yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
 
 
 def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    services = snapshot.services.values() if snapshot.info.left_behind_volumes else ()
-    stacks = {each.spec.annotations.name: snapshot.stack_name(each) for each in services}
-    users = {mount.source: snapshot.stack_name(each) for each in services for mount in each.spec.task.container.mounts}
+    if not snapshot.info.left_behind_volumes:
+        return
+    services = snapshot.services.values()
+    stack_by_service = {each.spec.annotations.name: snapshot.stack_name(each) for each in services}
+    stack_by_volume = {
+        mount.source: snapshot.stack_name(each) for each in services for mount in each.spec.task.container.mounts
+    }
     for copy in snapshot.info.left_behind_volumes:
         node = snapshot.node_name(copy.node_id)
         target = f"{quote(node)} {quote(copy.volume)}"
@@ -258,6 +289,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         else:
             cause = "its users do not use this data, for example after a forced drain or a restore of the managers"
         advice = f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`."
+        # After a restore of the managers, the copy that is left behind may have the latest data.
         if copy.volume in snapshot.info.volumes_without_usable_copy:
             advice = (
                 "The volume has no current copy. When the node is up, save this one. "
@@ -265,6 +297,10 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
                 "To go on with another copy, choose that one first, or the volume starts empty. "
                 f"Then run `orch volume rm --node {target}`."
             )
+        if copy.replicas:
+            stack = stack_by_service.get(copy.replicas[0].service_name, "")
+        else:
+            stack = stack_by_volume.get(copy.volume, "")
         yield ClusterProblem(
             f"volume/{copy.id}",
             _WARNING,
@@ -275,5 +311,5 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             advice,
             export_command(copy.volume, node),
             since_unix_ms=copy.meta.updated_at_unix_ms,
-            stack=next((stacks.get(each.service_name, "") for each in copy.replicas), users.get(copy.volume, "")),
+            stack=stack,
         )

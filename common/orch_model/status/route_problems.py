@@ -10,7 +10,7 @@ from typing import Final
 from orch_model.ingress.listing import ServiceRoute, service_routes
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.status.findings import Finding
-from orch_model.status.problem import ClusterProblem, Severity, duration
+from orch_model.status.problem import ClusterProblem, Severity, duration, expiry
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_SECRET, NODE_STATE_READY, CertificateStatus, Node, Service
@@ -26,7 +26,8 @@ def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
     routes = service_routes(snapshot.services.values())
     found = list(_node_problems(snapshot, routes)) if routes else []
     first_keys: dict[str, str] = {}
-    for route in {(each.service.id, each.route.host): each for each in routes}.values():
+    by_service_and_host = {(each.service.id, each.route.host): each for each in routes}
+    for route in by_service_and_host.values():
         if finding := _check_certificate(route, snapshot.now_unix_ms):
             caused_by = first_keys.get(route.route.host, "")  # services may share a host
             found.append(_of_service(snapshot, route.service, replace(finding, caused_by=caused_by)))
@@ -63,16 +64,19 @@ def _of_service(snapshot: Snapshot, service: Service, finding: Finding) -> Clust
 def _node_problems(snapshot: Snapshot, routes: list[ServiceRoute]) -> Iterator[ClusterProblem]:
     nodes = _ingress_nodes(snapshot)
     for node in nodes:
-        if (problem := node.description.route_problem) and node.status.state == NODE_STATE_READY:
+        problem = node.description.route_problem
+        if problem and node.status.state == NODE_STATE_READY:
             name = snapshot.node_name(node.id)
             advice = "Until that is corrected, do not point a route's host at this node."
-            key, command = f"node/{node.id}/routes", f"orch node inspect {quote(name)}"
+            key = f"node/{node.id}/routes"
+            command = f"orch node inspect {quote(name)}"
             yield ClusterProblem(key, _WARNING, "node", name, "cannot serve routes", problem, advice, command)
     # A node that is only reconnecting to a new leader keeps serving.
     if any(node.id not in snapshot.down and not node.description.route_problem for node in nodes):
         return
     if nodes:
-        cause, advice = "every ingress node is down or cannot serve routes", "Repair one of them."
+        cause = "every ingress node is down or cannot serve routes"
+        advice = "Repair one of them."
     else:
         constraints = ", ".join(snapshot.info.cluster.spec.ingress.constraints)
         cause = f"no node meets the ingress constraints: {constraints}"
@@ -89,17 +93,15 @@ def failure_summary(status: CertificateStatus, now_ms: int) -> str:
     """Says what an error in obtaining a certificate means, as the rest of a sentence about its service."""
     if status.is_provisional or not status.not_after_unix_ms:
         return f"has no certificate for {status.host}"
-    return f"cannot renew {status.host} ({_expiry(status, now_ms)})"
-
-
-def _expiry(status: CertificateStatus, now_ms: int) -> str:
-    left_ms = status.not_after_unix_ms - now_ms
-    return f"expires in {duration(left_ms)}" if left_ms > 0 else "has expired"
+    return f"cannot renew {status.host} ({expiry(status.not_after_unix_ms - now_ms)})"
 
 
 def _check_certificate(route: ServiceRoute, now_ms: int) -> Finding | None:
-    host, status = route.route.host, route.certificate
-    topic, cause, left_ms = f"certificate/{host}", status.error, status.not_after_unix_ms - now_ms
+    host = route.route.host
+    status = route.certificate
+    topic = f"certificate/{host}"
+    cause = status.error
+    left_ms = status.not_after_unix_ms - now_ms
     if cause and status.next_attempt_unix_ms > now_ms:
         cause += f"; next attempt in {duration(status.next_attempt_unix_ms - now_ms)}"
     if not route.has_certificate:
@@ -111,7 +113,7 @@ def _check_certificate(route: ServiceRoute, now_ms: int) -> Finding | None:
             return None
         cause = cause or f"it comes from the secret {route.route.certificate}, so orch does not renew it"
         advice = "Give the route a secret with a new certificate."
-        summary = f"has a certificate for {host} that {_expiry(status, now_ms)}"
+        summary = f"has a certificate for {host} that {expiry(left_ms)}"
         return Finding(topic, summary, cause, advice, severity=severity)
     if cause or left_ms <= 0:
         cause = cause or "the renewal has not finished"

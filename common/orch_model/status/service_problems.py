@@ -1,4 +1,9 @@
-"""Finds why services lack replicas. A service has one problem for each cause, however many tasks it affects."""
+"""Finds why services lack replicas. A service has one problem for each cause, however many tasks it affects.
+
+A missing replica has many possible causes, and the failure of one service holds up others. So `_Check` first judges
+each service by its own tasks. The problems are then linked by `caused_by`: the paused members of a pod to the one that
+failed, and waiting services to the dependency that has a problem.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +54,12 @@ def service_problems(
     found = {check.name: check.problems() for check in checks}
     settled.update(check.service.id for check in checks if not found[check.name] and check.is_steady())
     _link_paused_pods([check.service for check in checks], found)
+    _add_dependency_problems(checks, found)
+    return [problem for problems in found.values() for problem in problems]
+
+
+def _add_dependency_problems(checks: Sequence[_Check], found: Mapping[str, list[ClusterProblem]]) -> None:
+    """Adds a problem to each service that is held up by a dependency, along chains of any length."""
     waiting = [check for check in checks if is_waiting(check.service) and not check.service.pending_delete]
     dependants: dict[str, list[_Check]] = {}
     for check in waiting:
@@ -56,13 +67,20 @@ def service_problems(
             dependants.setdefault(each.service, []).append(check)
     undecided = set(waiting)
     # Each pass finds the services that wait for those of the last one.
-    while blocked := [(check, problem) for check in waiting if (problem := check.dependency_problem(found))]:
-        for check, problem in blocked:
-            found[check.name].append(problem)
-            undecided.remove(check)
-        following = dict.fromkeys(each for check, _ in blocked for each in dependants.get(check.name, ()))
-        waiting = [check for check in following if check in undecided]
-    return [problem for problems in found.values() for problem in problems]
+    while waiting:
+        verdicts = {check: check.dependency_problem(found) for check in waiting}
+        following: list[_Check] = []
+        for check, problem in verdicts.items():
+            if problem:
+                found[check.name].append(problem)
+                undecided.remove(check)
+                following += dependants.get(check.name, ())
+        waiting = [check for check in dict.fromkeys(following) if check in undecided]
+
+
+def _topic(problem: ClusterProblem) -> str:
+    """Returns the `Finding.topic` of a service's problem."""
+    return problem.key.rpartition("/")[2]
 
 
 def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[ClusterProblem]]) -> None:
@@ -71,7 +89,8 @@ def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[Clus
     pods: dict[str, list[ClusterProblem]] = {}
     for name, spec in paused.items():
         owner = [name, *partners_of(spec, paused)][-1]
-        if found[name] and found[name][-1].key.endswith("/update"):
+        # `_Check.problems` puts the problem of an update last.
+        if found[name] and _topic(found[name][-1]) == "update":
             pods.setdefault(owner, []).append(found[name][-1])
     for owner, pauses in pods.items():
         first = min(pauses, key=lambda each: (not each.caused_by, each.name != owner))
@@ -119,22 +138,26 @@ class _Check:
         ):
             if finding:
                 by_topic.setdefault(finding.topic, finding)
-        if not by_topic and (finding := self._without_tasks()):
-            by_topic[finding.topic] = finding
-        problems = [self._problem(finding) for finding in by_topic.values()]
+        causes = list(by_topic.values()) if by_topic else [self._without_tasks()]
+        problems = [self._problem(finding) for finding in causes if finding]
         if finding := self._check_update(caused_by=problems[0].key if problems else ""):
             problems.append(self._problem(finding))
         return problems
 
     def is_steady(self) -> bool:
         """Returns whether nothing is under way that time alone could turn into a problem."""
-        is_complete = is_job(self.service) or len(self._live) >= max(self._desired, is_global(self.service))
+        is_complete = is_job(self.service) or len(self._live) >= self._expected_tasks()
         may_wait = self._unsteady or is_waiting(self.service) or active_run(self.service)
         return is_complete and len(self._running) == len(self._live) and not may_wait
 
+    def _expected_tasks(self) -> int:
+        """A global service that no node suits desires no task, but that is a problem too."""
+        return max(self._desired, 1) if is_global(self.service) else self._desired
+
     def _problem(self, finding: Finding) -> ClusterProblem:
         kind: ProblemKind = "container" if is_standalone(self.service) else "service"
-        summary, severity = finding.summary, Severity.WARNING
+        summary = finding.summary
+        severity = Severity.WARNING
         if kind == "service" and not is_job(self.service):
             running = len({slot_of(task) for task in self._running.values()})
             # The stable revision of a global service may have more nodes than its candidate.
@@ -183,8 +206,8 @@ class _Check:
         if up_ms >= defaults.RESTART_BACKOFF_RESET_MS:
             return False
         exits = self._exits(task)
-        if exits and (exits[0].status.state == TASK_STATE_REJECTED or _is_periodic(exits[0])):
-            return False
+        if exits and (exits[0].status.state == TASK_STATE_REJECTED or _ended_as_intended(exits[0])):
+            return False  # its predecessor did not crash
         short_runs_ms = (each for each in map(uptime_ms, exits) if each < defaults.RESTART_BACKOFF_RESET_MS)
         return up_ms < defaults.STATUS_SETTLE_MS + 2 * max(short_runs_ms, default=0)
 
@@ -211,10 +234,13 @@ class _Check:
     def _memory_kills(self) -> Finding | None:
         """Counts the recent kills since the last update, which may have raised the limit."""
         since_ms = max(self._now_ms - defaults.STATUS_RECENT_MS, self.service.update_status.started_at_unix_ms)
+        # The time and number of kills, by task. Events remember the tasks that are gone.
         kills = {key: (at_ms, 1) for key, at_ms in self._snapshot.memory_kills.get(self.name, {}).items()}
         for task in self._tasks:
-            if count := 1 if task.status.reason == types.FAILURE_REASON_OOM else task.status.oom_kills:
-                kills[task.id] = task.status.timestamp_unix_ms, count
+            if task.status.reason == types.FAILURE_REASON_OOM:
+                kills[task.id] = task.status.timestamp_unix_ms, 1
+            elif task.status.oom_kills:
+                kills[task.id] = task.status.timestamp_unix_ms, task.status.oom_kills
         count = sum(number for at_ms, number in kills.values() if at_ms >= since_ms)
         if count < defaults.STATUS_MEMORY_KILLS or not self._live:
             return None
@@ -227,12 +253,15 @@ class _Check:
 
     def _unhealthy(self) -> Finding | None:
         """Finds an unhealthy standalone container. Unlike a service's task, it keeps running."""
-        running = self._running.values() if is_standalone(self.service) else ()
-        task = next((each for each in running if each.status.health.state == types.HEALTH_STATE_UNHEALTHY), None)
-        return self._failed_checks(task) if task else None
+        if is_standalone(self.service):
+            for task in self._running.values():
+                if task.status.health.state == types.HEALTH_STATE_UNHEALTHY:
+                    return self._failed_checks(task)
+        return None
 
     def _failed_checks(self, task: Task) -> Finding:
-        health, name = task.status.health, self._snapshot.task_name(task)
+        health = task.status.health
+        name = self._snapshot.task_name(task)
         cause = f"{name}: {counted(health.failing_streak, 'check')} in a row failed: {health.last_output.strip()}"
         return replace(findings.unhealthy(self.service, cause), task=task)
 
@@ -240,13 +269,15 @@ class _Check:
         """Yields the live tasks that are worth a closer look. That look is too slow for all tasks of a large deploy."""
         if len(self._running) == len(self._live) and not self._unsteady:
             return
-        recent_ms, down = self._now_ms - defaults.STATUS_UNASSIGNED_MS, self._snapshot.down
+        recent_ms = self._now_ms - defaults.STATUS_UNASSIGNED_MS
+        down = self._snapshot.down
         reasons: set[str] = set()
         for task in self._live:
             state = task.status.state
             if task.id in self._running:
                 is_suspect = task.id in self._unsteady
             elif state <= types.TASK_STATE_PENDING and not task.restart_count:
+                # One task stands for all that are pending for the same reason.
                 is_suspect = task.status.message not in reasons
                 reasons.add(task.status.message)
             else:
@@ -264,12 +295,13 @@ class _Check:
             caused_by = self._first_node_problem([task.node_id])
             return replace(findings.on_down_node(self._snapshot, task), caused_by=caused_by)
         exits = self._exits(task)
-        if exits and not _is_periodic(exits[0]):
+        if exits and not _ended_as_intended(exits[0]):
             finding = findings.failure(self._snapshot, self.service, exits[0], _exit_count(task))
-            if (wait_ms := task.not_before_unix_ms - self._now_ms) > 0:
+            wait_ms = task.not_before_unix_ms - self._now_ms
+            if wait_ms > 0:
                 return replace(finding, cause=f"{finding.cause}; the next attempt is in {duration(wait_ms)}")
             return finding
-        if task.restart_count and not exits:
+        if task.restart_count and not exits:  # the tasks that ended are no longer kept
             cause = f"{self._snapshot.task_name(task)} has ended {counted(task.restart_count, 'time')} in a row"
             return findings.crash(self.service, cause, is_repeated=True)
         return self._slow(task)
@@ -289,7 +321,8 @@ class _Check:
 
     def _slow(self, task: Task) -> Finding | None:
         """Catches whatever else keeps a task from running."""
-        status, name = task.status, self._snapshot.task_name(task)
+        status = task.status
+        name = self._snapshot.task_name(task)
         up_ms = self._now_ms - status.container.started_at_unix_ms
         if status.health.failing_streak and up_ms >= defaults.STATUS_UNASSIGNED_MS:
             return self._failed_checks(task)
@@ -304,6 +337,7 @@ class _Check:
             "is slow to start",
             f"{name} has not started for {duration(waited_ms)}: {status.error or status.message}",
             "See what it waits for.",
+            # Not critical even if no replica runs, because a slow pull may well finish.
             severity=Severity.WARNING if is_assigned else None,
             since_unix_ms=since_ms,
         )
@@ -313,14 +347,17 @@ class _Check:
     def _without_tasks(self) -> Finding | None:
         """Explains replicas that do not even have a task."""
         service = self.service
-        expected = max(self._desired, 1) if is_global(service) else self._desired
         partner = partner_of(service.spec.task)
-        if is_waiting(service) and partner and partner not in self._snapshot.service_names:
-            cause, advice = f"{partner} was removed", "Deploy both again, or remove this service."
+        waits_in_pod = is_waiting(service) and bool(partner)
+        if waits_in_pod and partner not in self._snapshot.service_names:
+            cause = f"{partner} was removed"
+            advice = "Deploy both again, or remove this service."
             return Finding("partner", "has lost its partner", cause, advice, since_unix_ms=service.wait.since_unix_ms)
-        if is_waiting(service) or is_job(service) or len(self._live) >= expected:
+        may_lack_tasks = is_waiting(service) or is_job(service)
+        if may_lack_tasks or len(self._live) >= self._expected_tasks():
             return None
-        if is_global(service) and service.HasField("global_nodes") and not self._desired:
+        suits_no_node = is_global(service) and service.HasField("global_nodes") and not self._desired
+        if suits_no_node:
             return Finding(
                 "placement",
                 "has no suitable node",
@@ -338,10 +375,11 @@ class _Check:
         return Finding("slow", "lacks replicas", cause, "See what happened to it.", since_unix_ms=since_ms)
 
     def _check_update(self, caused_by: str) -> Finding | None:
-        service, status = self.service, self.service.update_status
+        service = self.service
+        status = self.service.update_status
         if fails_requests(service):
             return findings.failing_requests(service)
-        if status.state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED):
+        if status.state in PAUSED:
             return self._paused_update(caused_by)
         is_rollback = status.state in (types.UPDATE_STATE_ROLLBACK_STARTED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
         if not (is_rollback and status.is_automatic_rollback):
@@ -359,9 +397,11 @@ class _Check:
         finding = findings.paused_update(self.service, caused_by)
         failed = (each for each in self._tasks if each.status.state in _FAILURES)
         crashed = last_exit(each for each in failed if belongs_to(each, self.service))
-        if caused_by or crashed is None or not is_paused_by_failure(self.service):
+        is_unexplained = not caused_by and is_paused_by_failure(self.service)
+        if crashed is None or not is_unexplained:
             return finding
-        name, why = self._snapshot.task_name(crashed), crashed.status.error or crashed.status.message
+        name = self._snapshot.task_name(crashed)
+        why = crashed.status.error or crashed.status.message
         return replace(finding, cause=f"{finding.cause} ({name}: {why})", task=crashed)
 
     def _follows_canary(self) -> bool:
@@ -372,9 +412,10 @@ class _Check:
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
         """Returns a problem if the service waits for one that has a problem, or has waited for too long."""
         service = self.service
-        if any(problem.key.endswith("/partner") for problem in found[self.name]):
+        if any(_topic(problem) == "partner" for problem in found[self.name]):
             return None
-        cause = next((problem for each in service.spec.depends_on for problem in found.get(each.service, ())), None)
+        causes = (problem for each in service.spec.depends_on for problem in found.get(each.service, ()))
+        cause = next(causes, None)
         if service.wait.reason == WAIT_REASON_STOPPED_ROLLOUT and service.wait.service in self._snapshot.rolled_back:
             return self._problem(findings.stranded(self._snapshot, service, cause.key if cause else ""))
         is_recent = self._now_ms - service.wait.since_unix_ms < defaults.STATUS_STARTING_MS
@@ -387,12 +428,13 @@ class _Check:
             "It starts by itself when the dependency is ready.",
             since_unix_ms=service.wait.since_unix_ms,
         )
-        if has_fallback(service) and (is_scheduled(service) or not is_job(service)):
+        runs_once = is_job(service) and not is_scheduled(service)
+        if has_fallback(service) and not runs_once:
             advice = "The stable revision stays in use. The update starts by itself when the dependency is ready."
             finding = replace(finding, summary="has an update that waits for a dependency", advice=advice)
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))
-        if cause.caused_by and cause.key.endswith("/dependency"):  # a chain may be too long to nest
+        if cause.caused_by and _topic(cause) == "dependency":  # a chain may be too long to nest
             return self._problem(replace(finding, command=cause.command, caused_by=cause.caused_by))
         return self._problem(replace(finding, command=f"orch explain {quote(cause.name)}", caused_by=cause.key))
 
@@ -402,5 +444,5 @@ def _exit_count(live: Task) -> int:
     return live.restart_count + 1 if live.status.state in _EXITS else live.restart_count
 
 
-def _is_periodic(task: Task) -> bool:
+def _ended_as_intended(task: Task) -> bool:
     return task.status.state == TASK_STATE_COMPLETE and (task.HasField("job_iteration") or has_finished_its_work(task))

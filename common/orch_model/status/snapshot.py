@@ -74,7 +74,10 @@ class Snapshot:
         found = []
         for service_id, group in self.groups.items():
             known = self.services.get(service_id)
-            if (known and not is_standalone(known)) or not (tasks := list(filter(is_standalone, group.values()))):
+            if known and not is_standalone(known):
+                continue
+            tasks = list(filter(is_standalone, group.values()))
+            if not tasks:
                 continue
             latest = max(tasks, key=lambda task: task.meta.created_at_unix_ms)
             service = Service(id=service_id, stack_id=latest.stack_id)
@@ -99,12 +102,13 @@ class Snapshot:
 
     @cached_property
     def _outputs(self) -> Mapping[object, str]:
-        events = (event for event in self.events if event.action in ("failed", "rejected"))
-        return {
-            key: event.output
-            for event in events
-            for key in (event.object_id, (event.attributes.get("service"), event.reason))
-        }
+        """The output of failed tasks, both by task ID and by service and reason."""
+        outputs: dict[object, str] = {}
+        for event in self.events:
+            if event.action in ("failed", "rejected"):
+                outputs[event.object_id] = event.output
+                outputs[event.attributes.get("service"), event.reason] = event.output
+        return outputs
 
     def last_output(self, task: Task) -> str:
         """Returns the last output of a failed task. Of replicas that fail together, only one has a notable event."""
@@ -113,7 +117,8 @@ class Snapshot:
     def node_name(self, node_id: str) -> str:
         """Returns the name of a node, or its ID if it has none."""
         node = self.nodes.get(node_id)
-        return node.description.hostname or node_id if node else node_id
+        hostname = node.description.hostname if node else ""
+        return hostname or node_id
 
     def stack_name(self, service: Service) -> str:
         """Returns the name of a service's stack, or an empty string."""

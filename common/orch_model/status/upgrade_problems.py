@@ -16,7 +16,8 @@ def upgrade_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields the problems. Only an administrator's snapshot has the findings of the conversion."""
     yield from _unfinished(snapshot)
     for each in snapshot.info.upgrade_findings:
-        key, advice = f"cluster/upgrade/{each.key}", f"{each.advice} {_ACCEPT}".lstrip()
+        key = f"cluster/upgrade/{each.key}"
+        advice = f"{each.advice} {_ACCEPT}".lstrip()
         yield ClusterProblem(
             key, Severity.WARNING, "cluster", each.subject, each.summary, each.cause, advice, each.command
         )
@@ -30,11 +31,13 @@ def _unfinished(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     newest = max((versions.get(each.node_id, "") for each in info.members), key=compatibility.version_key, default="")
     older = {version for version in set(versions.values()) if version and compatibility.is_newer(newest, version)}
     behind = [nodes[key] for key, version in versions.items() if version in older]
-    severity, summary = Severity.WARNING, f"has not finished its upgrade to {newest}"
+    severity = Severity.WARNING
+    summary = f"has not finished its upgrade to {newest}"
 
     has_new_leader = compatibility.reads_schema(versions.get(info.leader_node_id, ""))
     if has_new_leader and not compatibility.is_converted(info.cluster):
-        severity, summary = Severity.CRITICAL, f"{summary}: tasks keep running, but changes are paused"
+        severity = Severity.CRITICAL
+        summary = f"{summary}: tasks keep running, but changes are paused"
         cause, advice = compatibility.pause_reason(compatibility.old_managers(nodes.values()))
     elif behind:
         cause = f"these nodes are not upgraded yet: {compatibility.with_versions(behind)}"

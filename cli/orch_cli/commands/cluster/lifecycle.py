@@ -175,11 +175,11 @@ def _ingress_lines(config: IngressConfig) -> list[tuple[str, str]]:
         ("ACME server", config.acme_directory),
         ("ACME CA", "set with --acme-ca" if config.acme_ca_pem else ""),
         ("ACME email", config.acme_email),
-        ("Proxies", ", ".join(config.trusted_proxies) + " (trusted)" * bool(config.trusted_proxies)),
+        ("Proxies", f"{', '.join(config.trusted_proxies)} (trusted)" if config.trusted_proxies else ""),
         ("Ingress nodes", ", ".join(config.constraints)),
         ("Access log", "access.log in the state directory of each ingress node" if config.access_log else ""),
     )
-    return [line for line in lines if line[1]]
+    return [(label, value) for label, value in lines if value]
 
 
 async def _cluster_info(arguments: argparse.Namespace) -> ClusterInfoResponse:
@@ -222,8 +222,10 @@ def _managers(info: ClusterInfoResponse) -> str:
     unreachable = sum(1 for member in voters if not member.reachable)
     if unreachable:
         text += f" ({unreachable} cannot be reached)"
-    if voters and (missing := info.managers_needed - (len(voters) - unreachable)) > 0:
-        return f"{text}, {'no quorum: ' * (info.engine != 'etcd')}{missing} more must return"
+    missing = info.managers_needed - (len(voters) - unreachable)
+    if voters and missing > 0:
+        quorum = "" if info.engine == "etcd" else "no quorum: "  # on etcd, managers form no quorum of their own
+        return f"{text}, {quorum}{missing} more must return"
     if info.no_leader_for_ms:
         return f"{text}, no leader elected"
     if unreachable:

@@ -93,7 +93,7 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
         async with connect(arguments) as cluster:
             await cluster.cluster.backup(stream)
         size = f" ({stream.tell()} bytes)" if stream.seekable() else ""
-    say = note if arguments.file in ("-", "/dev/stdout") else print
+    say = note if arguments.file in ("-", "/dev/stdout") else print  # standard output may carry the backup
     say(f"Saved the cluster state to {arguments.file}{size}.")
     say("The backup contains all secrets and cluster keys unencrypted. Store it securely.")
     return EXIT_OK

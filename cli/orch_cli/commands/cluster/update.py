@@ -90,8 +90,8 @@ def _ingress_settings(arguments: argparse.Namespace) -> dict[str, Any]:
         "acme_directory": arguments.acme_directory,
         "acme_ca_pem": None if arguments.acme_ca is None else ca_pem,
         "acme_email": arguments.acme_email,
-        "trusted_proxies": proxies and " ".join(proxies).replace(",", " ").split(),
-        "constraints": constraints and [text for text in constraints if text],
+        "trusted_proxies": None if proxies is None else " ".join(proxies).replace(",", " ").split(),
+        "constraints": None if constraints is None else [text for text in constraints if text],
         "access_log": arguments.access_log,
     }
     return {field: value for field, value in settings.items() if value is not None}
@@ -106,7 +106,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
         arguments.data_path_port,
     )
     ingress = _ingress_settings(arguments)
-    if all(value is None for value in settings) and not ingress and not arguments.upgrade_reviewed:
+    has_options = any(value is not None for value in settings) or ingress or arguments.upgrade_reviewed
+    if not has_options:
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
 
     def edit(spec: ClusterSpec) -> None:

@@ -67,11 +67,13 @@ async def _run_add(arguments: argparse.Namespace) -> int:
         raise UsageError(f"invalid lifetime {arguments.lifetime!r}", str(error), "use 30d or 12h") from error
     name = re.sub(r"[^\w.-]", "-", arguments.name, flags=re.ASCII)
     unsigned = Context(name, ())  # refuses an unusable name before anything changes
-    path, key = arguments.output or f"{name}.orch-context", new_key()
+    path = arguments.output or f"{name}.orch-context"
+    key = new_key()
     check_destination(path)
     async with connect(arguments) as cluster:
         named = arguments.endpoint or manager_addresses(await cluster.nodes.list())
-        if not (endpoints := tuple(str(parse_address(each)) for each in named)):
+        endpoints = tuple(str(parse_address(each)) for each in named)
+        if not endpoints:
             raise CliError(
                 "cannot create the context", "no manager advertises an address", "specify one with --endpoint HOST"
             )

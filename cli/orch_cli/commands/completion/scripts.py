@@ -33,7 +33,8 @@ def _kinds(group: str, command: str, action: argparse.Action) -> str:
     """Returns what an argument completes to: ``file``, ``directory`` or kinds of objects, separated by commas."""
     metavar = str(action.metavar or action.dest)
     flag = next((name for name in action.option_strings if name.startswith("--")), "")
-    if (exception := _EXCEPTIONS.get((f"{group} {command}", flag or metavar))) is not None:
+    exception = _EXCEPTIONS.get((f"{group} {command}", flag or metavar))
+    if exception is not None:
         return exception
     if action.nargs == 0 or group == "playground":  # a playground's nodes are not those of the selected cluster
         return ""

@@ -16,7 +16,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, path_errors
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_target_node
-from orch_cli.options.values import parse_pairs, parse_variables
+from orch_cli.options.values import parse_pairs, parse_variables, split_pairs
 from orch_cli.output.builds import build_display
 from orch_compose.syntax.short_forms import parse_extra_host
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
@@ -94,7 +94,9 @@ def build_spec(arguments: argparse.Namespace) -> orch.Build:
                 "the Dockerfile comes from standard input",
                 "remove one of them",
             )
-        context, dockerfile, inline = "", "", _standard_input()
+        context = ""
+        dockerfile = ""
+        inline = _standard_input()
     elif is_remote(arguments.path):
         context = arguments.path
         dockerfile, inline = ("", _standard_input()) if arguments.file == "-" else (arguments.file, "")
@@ -107,6 +109,7 @@ def build_spec(arguments: argparse.Namespace) -> orch.Build:
         ulimits = dict(map(_ulimit, arguments.ulimit))
     except ValueError as error:
         raise UsageError("invalid build options", str(error), "see orch build --help") from error
+    inherited = [_EPOCH] if os.environ.get(_EPOCH) else []
     return orch.Build(
         context,
         image=arguments.tag[0] if arguments.tag else "",
@@ -117,7 +120,7 @@ def build_spec(arguments: argparse.Namespace) -> orch.Build:
         named={
             name: _named(name, value) for name, value in parse_pairs(arguments.build_context, "build context").items()
         },
-        build_args=parse_variables([_EPOCH] * bool(os.environ.get(_EPOCH)) + arguments.build_arg, "build argument"),
+        build_args=parse_variables(inherited + arguments.build_arg, "build argument"),
         labels=parse_pairs(arguments.label, "label"),
         target=arguments.target,
         network=arguments.network,
@@ -151,7 +154,7 @@ def _cache_image(text: str) -> str:
     """Returns the image in a ``--cache-from`` value: a plain name, or buildx's ``type=registry,ref=NAME``."""
     if "=" not in text:
         return text
-    options = dict(item.partition("=")[::2] for item in text.split(","))
+    options = split_pairs(text.split(","))
     if options.get("type") != "registry" or not options.get("ref"):
         raise UsageError(
             f"--cache-from {text}", "only images are supported as cache sources", "use --cache-from NAME:TAG"
@@ -175,7 +178,9 @@ def _dockerfile(path: str, context: str) -> tuple[str, str]:
     if path == "-":
         return "", _standard_input()
     inside = os.path.join(context, path)
-    return os.path.abspath(inside if not os.path.isfile(path) and os.path.isfile(inside) else path), ""
+    if not os.path.isfile(path) and os.path.isfile(inside):
+        path = inside
+    return os.path.abspath(path), ""
 
 
 def _standard_input() -> str:
@@ -193,12 +198,16 @@ def _secrets(values: list[str]) -> dict[str, bytes]:
     """Reads the data of each ``--secret``, by ID."""
     result = {}
     for text in values:
-        options = dict(item.partition("=")[::2] for item in text.split(","))
+        options = split_pairs(text.split(","))
         path = options.pop("src", "") or options.pop("source", "")
-        identifier, variable, kind = options.pop("id", ""), options.pop("env", ""), options.pop("type", "")
-        if options or not identifier or (path and variable) or kind not in ("", "file", "env"):
+        identifier = options.pop("id", "")
+        variable = options.pop("env", "")
+        kind = options.pop("type", "")
+        has_unknown_option = bool(options) or kind not in ("", "file", "env")
+        is_malformed = has_unknown_option or not identifier or (path and variable)
+        if is_malformed:
             raise UsageError(f"invalid --secret {text}", "", "use id=ID,src=FILE or id=ID,env=NAME or id=ID")
-        if kind == "env" and path:
+        if kind == "env" and path:  # with type=env, src names a variable
             path, variable = "", path
         if not path and not variable:
             path, variable = ("", identifier) if identifier in os.environ else (identifier, "")

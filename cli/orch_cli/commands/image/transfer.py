@@ -53,7 +53,8 @@ def _configure_push(parser: argparse.ArgumentParser) -> None:
 async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
     async with _transferring(arguments) as (images, show):
         delivered = await images.deliver(arguments.reference, node=arguments.node, on_progress=show)
-    if not delivered.received and not delivered.failed and not arguments.quiet:
+    was_everywhere = not delivered.received and not delivered.failed
+    if was_everywhere and not arguments.quiet:
         note(f"all {len(delivered.up_to_date)} ready nodes already have the image")
     print(arguments.reference)
     return EXIT_ERROR if delivered.failed else EXIT_OK

@@ -132,19 +132,28 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
         if status == EXIT_OK:  # a rollback would bring no certificate, so --atomic does not apply
             return await waiter.wait_for_routes(cluster, name)
-        if not deployment.last_good_version:
-            if arguments.atomic:
-                note(f"Stack {name} is not rolled back: it has no earlier version that ran")
-            return status
-        if deployment.is_atomic and (rollback := await cluster.stacks.atomic_rollback(deployment)):
-            # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
-            failed = await _roll_back(cluster, rollback, Waiter(arguments), arguments)
-            return EXIT_ERROR if failed else EXIT_ROLLED_BACK
-        for line in mixed_stack_lines(deployment, await cluster.stacks.service_versions(deployment)):
-            note(line)
-        if (await cluster.stacks.diff(name, deployment.last_good_version)).changes:
-            note(rollback_advice(deployment))
-        return EXIT_ERROR if deployment.is_atomic else status
+        return await _after_failure(cluster, deployment, arguments, status)
+
+
+async def _after_failure(
+    cluster: orch.Client, deployment: orch.Deployment, arguments: argparse.Namespace, status: int
+) -> int:
+    """Follows the rollback of an atomic deploy, or else says what runs now. Returns the exit status."""
+    if not deployment.last_good_version:
+        if arguments.atomic:
+            note(f"Stack {deployment.name} is not rolled back: it has no earlier version that ran")
+        return status
+    rollback = await cluster.stacks.atomic_rollback(deployment) if deployment.is_atomic else None
+    if rollback:
+        # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
+        failed = await _roll_back(cluster, rollback, Waiter(arguments), arguments)
+        return EXIT_ERROR if failed else EXIT_ROLLED_BACK
+    for line in mixed_stack_lines(deployment, await cluster.stacks.service_versions(deployment)):
+        note(line)
+    difference = await cluster.stacks.diff(deployment.name, deployment.last_good_version)
+    if difference.changes:
+        note(rollback_advice(deployment))
+    return EXIT_ERROR if deployment.is_atomic else status
 
 
 async def run_rollback(arguments: argparse.Namespace) -> int:
@@ -161,7 +170,9 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
             confirm=confirm,
         )
         status = await _roll_back(cluster, deployment, waiter, arguments)
-        return status or await waiter.wait_for_routes(cluster, deployment.name)
+        if status != EXIT_OK:
+            return status
+        return await waiter.wait_for_routes(cluster, deployment.name)
 
 
 async def _roll_back(
@@ -191,18 +202,17 @@ async def _follow(
     await print_details(cluster, progress)
     if progress.outcome is not orch.Outcome.CONVERGED:
         _explain(progress, deployment, waiter.timeout_s)
-    elif (
-        prune
-        and not progress.awaiting_promotion
-        and (left := await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s))
-    ):
-        warn(f"still in use, and will be removed later: {', '.join(left)}")
+    elif prune and not progress.awaiting_promotion:  # pruned services stay until the release has succeeded
+        left = await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)
+        if left:
+            warn(f"still in use, and will be removed later: {', '.join(left)}")
     return EXIT_STATUS[progress.outcome]
 
 
 def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
     """Asks whether to grant privileges that amount to root on a node."""
-    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+    can_ask = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()
+    if not can_ask:
         listed = ", ".join(f"{grant.privilege} for {grant.service}" for grant in grants)
         why = f"it asks for privileges that amount to root on a node: {listed}"
         raise CliError(f"cannot deploy stack {stack}", why, "if you trust the file and its images, add --grant")
@@ -230,8 +240,10 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
     created = {change.name for change in deployment.changes if change.change == CHANGE_KIND_CREATE}
     if text := address_note(service.endpoint for service in progress.services if service.name in created):
         print(text)
-    done = "converged" if progress.outcome is orch.Outcome.CONVERGED else "not converged"
-    done = "reached its canary" if done == "converged" and progress.awaiting_promotion else done
+    if progress.outcome is orch.Outcome.CONVERGED:
+        done = "reached its canary" if progress.awaiting_promotion else "converged"
+    else:
+        done = "not converged"
     print(f"Stack {stack} {done} after {format_elapsed(elapsed_s)}")
     sys.stdout.flush()
 

@@ -106,7 +106,8 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    waiter, status = Waiter(arguments), EXIT_OK
+    waiter = Waiter(arguments)
+    status = EXIT_OK
     async with connect(arguments, waiter.on_notice) as cluster:
         for name in arguments.stacks:
             try:

@@ -41,13 +41,16 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 def parse_location(text: str) -> CopyLocation:
     """Parses ``TASK:PATH``, a local path or ``-``. As in Docker, a local name with a colon needs a leading ``./``."""
     target, colon, path = text.partition(":")
-    if not colon or not target or target.startswith((".", "/")) or "/" in target or os.path.isabs(text):
+    has_prefix = bool(colon and target)
+    is_path = target.startswith(".") or "/" in target or os.path.isabs(text)
+    if not has_prefix or is_path:
         return CopyLocation("", text)
     return CopyLocation(target, path)
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    source, destination = parse_location(arguments.source), parse_location(arguments.destination)
+    source = parse_location(arguments.source)
+    destination = parse_location(arguments.destination)
     if bool(source.target) == bool(destination.target):
         why = "both are tasks" if source.target else "neither is a task"
         raise UsageError(
@@ -90,37 +93,44 @@ async def _copy_out(cluster: orch.Client, source: CopyLocation, destination: str
             keep_owners=arguments.archive,
             name=base_name(source.path),
         )
-        reader, writer = os.pipe()
+        return await _unpack(cluster, source, chunks, unpacker)
 
-        def unpack() -> None:
-            with os.fdopen(reader, "rb") as tar:
-                unpacker.unpack(tar)
 
-        async def unpack_or_report() -> None:
-            try:
-                await asyncio.to_thread(unpack)
-            except UnsafeArchiveError:
-                # Reported here, because the node decides when the stream ends.
-                await _report_refusal(cluster, source)
-                raise
+async def _unpack(cluster: orch.Client, source: CopyLocation, chunks: AsyncIterable[bytes], unpacker: Unpacker) -> int:
+    """Feeds the archive through a pipe to a thread that extracts it. Returns its size in bytes."""
+    reader, writer = os.pipe()
 
-        unpacking = asyncio.create_task(unpack_or_report())
+    def unpack() -> None:
+        with os.fdopen(reader, "rb") as tar:
+            unpacker.unpack(tar)
+
+    async def unpack_or_report() -> None:
         try:
-            copied = await _drain(chunks, writer)
-        except BrokenPipeError:
-            copied = 0  # extraction failed, and its error is raised below
-        except BaseException:
-            os.close(writer)
-            writer = -1
-            await asyncio.wait({unpacking})
-            if isinstance(refusal := unpacking.exception(), UnsafeArchiveError):
-                raise refusal from None
+            await asyncio.to_thread(unpack)
+        except UnsafeArchiveError:
+            # Reported here, because the node decides when the stream ends.
+            await _report_refusal(cluster, source)
             raise
-        finally:
-            if writer >= 0:
-                os.close(writer)
-        await unpacking
-        return copied
+
+    unpacking = asyncio.create_task(unpack_or_report())
+    try:
+        copied = await _drain(chunks, writer)
+    except BrokenPipeError:
+        copied = 0  # extraction failed, and its error is raised below
+    except BaseException:
+        os.close(writer)
+        writer = -1
+        await asyncio.wait({unpacking})
+        refusal = unpacking.exception()
+        # An error from the node must not hide that it has sent an unsafe archive.
+        if isinstance(refusal, UnsafeArchiveError):
+            raise refusal from None
+        raise
+    finally:
+        if writer >= 0:
+            os.close(writer)
+    await unpacking
+    return copied
 
 
 async def _report_refusal(cluster: orch.Client, source: CopyLocation) -> None:
@@ -153,11 +163,13 @@ def _write_all(descriptor: int, data: bytes) -> None:
 async def _copy_in(cluster: orch.Client, source: str, destination: CopyLocation, arguments: argparse.Namespace) -> int:
     follow = arguments.follow_link or source.endswith("/")
     is_directory = source != "-" and is_local_directory(source, follow_link=follow)
-    name, copied = "" if source == "-" else source_name(source), 0
+    name = "" if source == "-" else source_name(source)
+    copied = 0
 
     async def chunks() -> AsyncGenerator[bytes]:
         nonlocal copied
-        async with nullcontext(0) if source == "-" else _packing(source, name, follow_link=follow) as descriptor:
+        reading = nullcontext(0) if source == "-" else _packing(source, name, follow_link=follow)
+        async with reading as descriptor:
             while data := await asyncio.to_thread(os.read, descriptor, _FRAME_BYTES):
                 copied += len(data)
                 yield data

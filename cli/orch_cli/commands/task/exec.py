@@ -47,7 +47,8 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
             "--detach cannot be combined with -i or -t", "a detached command has no input", "remove those options"
         )
     on_terminal = os.isatty(0)
-    if arguments.tty and arguments.interactive and not on_terminal:
+    needs_terminal = arguments.tty and arguments.interactive
+    if needs_terminal and not on_terminal:
         raise UsageError("-t needs a terminal", "standard input is not a terminal", "omit -t")
     if arguments.workdir and not arguments.workdir.startswith("/"):
         raise UsageError(
@@ -90,7 +91,8 @@ class _SignalForwarder:
         self._task = asyncio.current_task()
 
     def forward(self, number: int) -> None:
-        self._interrupts += number == signal.SIGINT
+        if number == signal.SIGINT:
+            self._interrupts += 1
         if self._interrupts >= _MAX_INTERRUPTS and self._task is not None:
             note("orch: interrupted; stopping the command in the task")
             self._task.cancel()

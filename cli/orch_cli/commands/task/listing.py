@@ -32,6 +32,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             tasks = await cluster.tasks.list(*filters, brief=True)
         else:
             tasks = await cluster.tasks.list(*filters, brief=True, desired_state="running")
+            # The row of a task that is restarting shows the error of the one before it.
             waiting = (task for task in tasks if task.status.state < TaskState.TASK_STATE_RUNNING)
             if restarting := sorted({task.service_id for task in waiting if task.restart_count}):
                 earlier = await cluster.tasks.list(brief=True, service=restarting[: defaults.FILTER_VALUES])

@@ -28,21 +28,26 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 def _parse(text: str) -> tuple[int, int]:
     local, colon, port = text.rpartition(":")
+    wants_free_port = bool(colon) and local in ("", "0")
     try:
-        return 0 if colon and local in ("", "0") else parse_port(local or port), parse_port(port)
+        local_port = 0 if wants_free_port else parse_port(local or port)
+        return local_port, parse_port(port)
     except ValueError as error:
         advice = "write 5432 or 15432:5432, and use --address for the local address"
         raise UsageError(f"invalid port {text!r}", str(error), advice) from error
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    ports, address, stop = [*map(_parse, arguments.ports)], arguments.address, asyncio.Event()
+    ports = [*map(_parse, arguments.ports)]
+    address = arguments.address
+    stop = asyncio.Event()
     host = f"[{address}]" if address.version == 6 else address
     async with connect(arguments) as cluster, AsyncExitStack() as stack:
         lines = []
         for local, port in ports:
             forward = cluster.tasks.forward_port(arguments.target, port, local_port=local, address=str(address))
-            lines.append(f"Forwarding {host}:{await stack.enter_async_context(forward)} to {arguments.target}:{port}")
+            bound_port = await stack.enter_async_context(forward)
+            lines.append(f"Forwarding {host}:{bound_port} to {arguments.target}:{port}")
         stack.enter_context(handling_signals(lambda _: stop.set(), signal.SIGINT, signal.SIGTERM))
         if not address.is_loopback:
             note(f"warning: everyone who reaches this machine at {address} can connect, without signing in")

@@ -44,9 +44,11 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 async def _create_and_start(arguments: argparse.Namespace) -> int:
-    if arguments.tty and arguments.interactive and not arguments.detach and not os.isatty(0):
+    needs_terminal = arguments.tty and arguments.interactive and not arguments.detach
+    if needs_terminal and not os.isatty(0):
         raise UsageError("-t needs a terminal", "standard input is not a terminal", "omit -t")
-    keys, body = detach_keys_of(arguments), Document(create_request(arguments))
+    keys = detach_keys_of(arguments)
+    body = Document(create_request(arguments))
     async with connect(arguments) as cluster:
         node_id = (await cluster.nodes.get(arguments.node)).id if arguments.node else ""
         spec, warnings = read_standalone_spec(body, arguments.name or await cluster.containers.new_name(), node_id)

@@ -120,7 +120,8 @@ async def _run(arguments: argparse.Namespace) -> int:
         async for sample in samples:
             tasks = select_tasks(sample.tasks, arguments.targets)
             rows = stats_rows(tasks, sample.nodes, sample.previous, sample.current, no_trunc=arguments.no_trunc)
-            if sys.stdout.isatty() and not arguments.no_stream and arguments.format == "table":
+            redraws = sys.stdout.isatty() and not arguments.no_stream and arguments.format == "table"
+            if redraws:
                 write_control(sys.stdout, _CLEAR)
             print_listing(_COLUMNS, rows, arguments)
             sys.stdout.flush()
