@@ -13,7 +13,7 @@ from orch_compose.export import export_stack, seccomp_file
 from orch_compose.loader import LoadedStack, LoadOptions, SourceFile, build_stack, load_model
 from orch_compose.sources import DOTENV
 from orch_compose.syntax.nodes import MapNode, ScalarNode
-from orch_compose.syntax.report import ComposeError, Problem, Report
+from orch_compose.syntax.report import Cause, ComposeError, Problem, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.ingress.syntax import route_name
 from orch_proto.specs_pb2 import StackSpec
@@ -85,7 +85,7 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
         loaded = build_stack(model, text, read_file)
         _check_services(root, loaded.spec)
         for warning in loaded.warnings:
-            if warning.what.startswith("the variable "):  # an empty string could replace a password
+            if warning.cause == Cause.UNSET_VARIABLE:  # an empty string could replace a password
                 advice = f"write the value, or $$ for a dollar sign, {_USE_THE_COMMAND}"
                 report.error(warning.mark, warning.path, warning.what, "the page has no variables", advice)
     except ComposeError as error:
@@ -107,7 +107,7 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
 
 def _with_advice(problem: Problem) -> Problem:
     advice = f"put its settings into this file, {_USE_THE_COMMAND}"
-    return problem._replace(hint=advice) if problem.why == _NO_FILES else problem
+    return problem._replace(hint=advice) if problem.cause == Cause.UNREADABLE_FILE else problem
 
 
 def _keep_contents(root: MappingView, stored: StackSpec) -> None:

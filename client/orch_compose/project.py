@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
-from orch_compose.syntax.report import Report
+from orch_compose.syntax.report import Cause, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import (
@@ -396,11 +396,23 @@ def _read_source(view: MappingView, source: str, project: Project, limit: int) -
     elif source == "environment":
         if text in (variables := project.variables_at(view.get(source))):
             return variables[text].encode("utf-8", "surrogateescape")
-        unavailable(source, f"the variable {text} is not set", "its value is the content", "set it before you deploy")
+        unavailable(
+            source,
+            f"the variable {text} is not set",
+            "its value is the content",
+            "set it before you deploy",
+            cause=Cause.UNSET_VARIABLE,
+        )
     else:
         try:
             return project.read_file(project.path(text), limit)
         except OSError as error:
             hint = "a deploy needs it; paths are relative to the directory of the first file"
-            unavailable(source, f"cannot read {project.path(text)}", error.strerror or str(error), hint)
+            unavailable(
+                source,
+                f"cannot read {project.path(text)}",
+                error.strerror or str(error),
+                hint,
+                cause=Cause.UNREADABLE_FILE,
+            )
     return None

@@ -21,7 +21,7 @@ from orch_compose.syntax.dotenv import EnvFileError, parse_either_dialect
 from orch_compose.syntax.encoding import decode, valid_text
 from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null, iter_scalars, to_plain
-from orch_compose.syntax.report import Report
+from orch_compose.syntax.report import Cause, Report
 from orch_compose.syntax.view import MappingView
 from orch_compose.syntax.yaml_reader import read_yaml
 from orch_model.builds.spec import is_remote
@@ -169,7 +169,12 @@ class SourceReader:
         except OSError as error:
             why = error.strerror or str(error)
             self._report.error(
-                mark, where, f"the file {path} cannot be read", why, "paths are relative to the referring file"
+                mark,
+                where,
+                f"the file {path} cannot be read",
+                why,
+                "paths are relative to the referring file",
+                cause=Cause.UNREADABLE_FILE,
             )
             return None
         return SourceFile(path, decode(data)) if self._fits(len(data), Mark(path, 1)) else None
@@ -181,7 +186,14 @@ class SourceReader:
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
             return []
         except OSError as error:
-            self._report.error(Mark(path, 1), "", "the file cannot be read", str(error), "check its permissions")
+            self._report.error(
+                Mark(path, 1),
+                "",
+                "the file cannot be read",
+                str(error),
+                "check its permissions",
+                cause=Cause.UNREADABLE_FILE,
+            )
             return []
         return [SourceFile(path, decode(data))] if self._fits(len(data), Mark(path, 1)) else []
 

@@ -14,6 +14,11 @@ T = TypeVar("T")
 class InvalidDocumentError(Exception):
     """A request has a field that is malformed or unsupported. The message names the field."""
 
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(f"invalid {path or 'request'}: {reason}")
+        #: The field, such as ``TaskTemplate.ContainerSpec.Mounts[0]``. Empty for the whole request.
+        self.path = path
+
 
 class Document:
     """A JSON object with typed accessors. Absent fields have Go's zero values; unknown fields are ignored.
@@ -24,7 +29,7 @@ class Document:
     def __init__(self, value: object, path: str = "") -> None:
         self._path = path
         if not isinstance(value, dict | None):
-            raise InvalidDocumentError(f"invalid {path or 'request'}: expected an object")
+            raise InvalidDocumentError(path, "expected an object")
         #: The object as it was sent.
         self.raw: Json = value or {}
         self._fields = {key.lower(): item for key, item in self.raw.items() if item is not None}
@@ -34,7 +39,7 @@ class Document:
 
     def error(self, key: str, reason: str) -> InvalidDocumentError:
         """Returns the error for a field."""
-        return InvalidDocumentError(f"invalid {self._path_of(key)}: {reason}")
+        return InvalidDocumentError(self._path_of(key), reason)
 
     def text(self, key: str) -> str:
         """Returns a string."""

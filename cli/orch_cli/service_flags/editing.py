@@ -83,7 +83,8 @@ def build_spec(
     try:
         spec, ignored = read_service_spec(Document(document), stored, networks)
     except InvalidDocumentError as error:
-        culprit = next((flag.names.split()[-1] for flag in reversed(flags) if flag.path in str(error)), "service")
+        suspects = [flag for flag in flags if flag.path in error.path]
+        culprit = suspects[-1].long_name if suspects else "service"
         raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
     for flag in (flag for flag in _flags_of(command, EXTENSION_FLAGS) if flag.names in given):
         warnings += apply_extension_flag(spec, flag, given)

@@ -38,6 +38,11 @@ class ServiceFlag(NamedTuple):
     #: The commands that have the flag under exactly these names.
     commands: tuple[str, ...] = ()
 
+    @property
+    def long_name(self) -> str:
+        """The name with two hyphens."""
+        return self.names.split()[-1]
+
 
 def _files(kind: str) -> FlagType:
     return FlagType(

@@ -6,6 +6,7 @@ from orch_compose.project import Project
 from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_either_dialect, parse_raw_env_file
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.nodes import MapNode, Mark, ScalarNode
+from orch_compose.syntax.report import Cause
 from orch_compose.syntax.view import MappingView, variable_hint
 
 
@@ -53,7 +54,9 @@ def read_text(full: str, mark: Mark, path: str, project: Project, *, required: b
     except OSError as error:
         if required is None or not isinstance(error, FileNotFoundError):
             hint = "paths are relative to the directory of the first file"
-            project.report.error(mark, path, f"cannot read {full}", error.strerror or str(error), hint)
+            project.report.error(
+                mark, path, f"cannot read {full}", error.strerror or str(error), hint, cause=Cause.UNREADABLE_FILE
+            )
         elif required:
             hint = "create it, or write {path: …, required: false}"
             project.report.error(mark, path, f"the env file {full} does not exist", "", hint)

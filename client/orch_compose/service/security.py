@@ -6,6 +6,7 @@ import json
 from typing import Final
 
 from orch_compose.project import Project
+from orch_compose.syntax.report import Cause
 from orch_compose.syntax.view import MappingView
 from orch_model.services.container_settings import CAPABILITIES, NAMESPACED_SYSCTL, capability_name, seccomp_problem
 from orch_proto.types_pb2 import Privileges
@@ -86,7 +87,12 @@ def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
         data = project.read_file(full, MAX_PROFILE_BYTES) if full else b""
     except OSError as error:
         unavailable = service.warn if project.check_only else service.error
-        unavailable("security_opt", f"cannot read the seccomp profile {full}", error.strerror or str(error))
+        unavailable(
+            "security_opt",
+            f"cannot read the seccomp profile {full}",
+            error.strerror or str(error),
+            cause=Cause.UNREADABLE_FILE,
+        )
         return ""
     hint = "name a file in Docker's format, or unconfined"
     if len(data) > MAX_PROFILE_BYTES:

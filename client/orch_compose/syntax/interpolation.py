@@ -13,7 +13,7 @@ from typing import Final
 
 from orch_compose.syntax.encoding import valid_text
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode
-from orch_compose.syntax.report import Report
+from orch_compose.syntax.report import Cause, Report
 
 MAX_NESTING: Final = 16
 MAX_TEXT: Final = 1024 * 1024
@@ -178,6 +178,7 @@ def _interpolate_scalar(
                 f"the variable {name} is not set",
                 "using an empty string",
                 f"set it, or write ${{{name}:-default}}",
+                cause=Cause.UNSET_VARIABLE,
             )
     empty = tuple(
         dict.fromkeys([*variables.unset, *(name for name in _NAME.findall(node.value) if values.get(name) == "")])

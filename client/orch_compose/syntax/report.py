@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -9,6 +10,13 @@ from typing import Final, NamedTuple
 from orch_compose.syntax.nodes import Mark
 
 MAX_PROBLEMS: Final = 100  # more would only be noise
+
+
+class Cause(enum.StrEnum):
+    """The problems that lie outside the file. A caller that has no variables or files gives its own advice for them."""
+
+    UNSET_VARIABLE = "unset variable"
+    UNREADABLE_FILE = "unreadable file"
 
 
 class Problem(NamedTuple):
@@ -24,6 +32,8 @@ class Problem(NamedTuple):
     why: str = ""
     #: What the user can do, or an empty string.
     hint: str = ""
+    #: Set if the problem is a variable that is not set, or a file that cannot be read.
+    cause: Cause | None = None
 
     def __str__(self) -> str:
         """Returns ``file:line: services.web.deploy.replicas: what; why; hint``."""
@@ -46,21 +56,25 @@ class Report:
     problems: list[Problem] = field(default_factory=list)
     warnings: list[Problem] = field(default_factory=list)
 
-    def error(self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "") -> None:
+    def error(
+        self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None
+    ) -> None:
         """Adds an error, ignoring duplicates such as those caused by aliases.
 
         Raises:
             ComposeError: `MAX_PROBLEMS` has been reached.
         """
-        problem = Problem(mark, path, what, why, hint)
+        problem = Problem(mark, path, what, why, hint, cause)
         if problem not in self.problems:
             self.problems.append(problem)
         if len(self.problems) >= MAX_PROBLEMS:
             self.raise_if_problems()
 
-    def warn(self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "") -> None:
+    def warn(
+        self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None
+    ) -> None:
         """Adds a warning."""
-        warning = Problem(mark, path, what, why, hint)
+        warning = Problem(mark, path, what, why, hint, cause)
         if len(self.warnings) > MAX_PROBLEMS or warning in self.warnings:
             return
         if len(self.warnings) == MAX_PROBLEMS:

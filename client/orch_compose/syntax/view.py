@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
-from orch_compose.syntax.report import Report
+from orch_compose.syntax.report import Cause, Report
 from orch_support.text import did_you_mean
 from orch_support.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
 
@@ -56,16 +56,16 @@ class MappingView:
         """Returns the source location of ``key``."""
         return self.node.mark_of(key)
 
-    def error(self, key: str, what: str, why: str = "", hint: str = "") -> None:
+    def error(self, key: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None) -> None:
         """Reports an error at ``key``."""
         node = self.node.entries.get(key)
         if isinstance(node, ScalarNode):
             hint = variable_hint(node) or hint
-        self.report.error(self.mark(key), self.where(key), what, why, hint)
+        self.report.error(self.mark(key), self.where(key), what, why, hint, cause=cause)
 
-    def warn(self, key: str, what: str, why: str = "", hint: str = "") -> None:
+    def warn(self, key: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None) -> None:
         """Reports a warning about ``key``."""
-        self.report.warn(self.mark(key), self.where(key), what, why, hint)
+        self.report.warn(self.mark(key), self.where(key), what, why, hint, cause=cause)
 
     def view(self, key: str) -> MappingView:
         """Returns a view of the mapping at ``key``, which is empty if the key is missing."""

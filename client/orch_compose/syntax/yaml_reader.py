@@ -43,6 +43,8 @@ RESET: Final = "!reset"
 OVERRIDE: Final = "!override"
 
 _TOO_DEEP: Final = ("the file is nested too deeply", f"the limit is {MAX_DEPTH} levels", "flatten it")
+#: libyaml has no error type for its own limit, only this text.
+_LIBYAML_TOO_DEEP: Final = "nesting depth"
 _PLAIN: Final = "plain"
 _QUOTED: Final = "quoted"
 _CORE: Final = "tag:yaml.org,2002:"
@@ -111,7 +113,7 @@ def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None
         mark = getattr(error, "problem_mark", None)
         line = mark.line + 1 if mark is not None else 1
         why = getattr(error, "problem", None) or getattr(error, "reason", None) or "it is nested too deeply"
-        if "nesting depth" in why:  # libyaml scans ahead, so recent versions reach their own limit before ours
+        if _LIBYAML_TOO_DEEP in why:  # libyaml scans ahead, so recent versions reach their own limit before ours
             report.error(Mark(file, line), "", *_TOO_DEEP)
             return None
         column = f" in column {mark.column + 1}" if mark is not None else ""
