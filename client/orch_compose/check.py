@@ -62,8 +62,10 @@ def _advice(key: str, table: Table) -> str:
     if table is PORT_CHECK and key in HEALTHCHECK:
         return "move it to the service's healthcheck, outside x-orch"
     known = [name for name in table if name != "x-"]
-    is_long = len(known) > 12 and table is not X_ORCH
-    return did_you_mean(key, known) or ("remove it" if is_long else f"known keys: {', '.join(known)}")
+    if hint := did_you_mean(key, known):
+        return hint
+    is_too_long_to_list = len(known) > 12 and table is not X_ORCH
+    return "remove it" if is_too_long_to_list else f"known keys: {', '.join(known)}"
 
 
 def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
@@ -98,16 +100,18 @@ def _check_list(node: ListNode, attribute: Attribute, path: str, mark: Mark, rep
         return
     for index, item in enumerate(node.items):
         where = f"{path}[{index}]"
+        is_valid_scalar = Shape.LIST in shape and isinstance(item, ScalarNode) and not is_null(item)
         if isinstance(item, MapNode) and Shape.ENTRIES in shape and attribute.children is not None:
             check_table(item, attribute.children, where, report)
-        elif not isinstance(item, ScalarNode) or Shape.LIST not in shape or item.value is None:
+        elif not is_valid_scalar:
             hint = "quote values that contain `: `" if isinstance(item, MapNode) else ""
             expected = "a single value" if Shape.LIST in shape else "a mapping"
             report.error(item.mark, where, f"expected {expected}", f"got {describe(item)}", hint)
 
 
 def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
-    shape, children = attribute.shape, attribute.children
+    shape = attribute.shape
+    children = attribute.children
     if Shape.TABLE in shape and children is not None:
         check_table(node, children, path, report)
         return
@@ -116,13 +120,12 @@ def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, r
         return
     for key, value in node.entries.items():
         where = f"{path}.{key}"
+        is_valid_scalar = is_null(value) or (isinstance(value, ScalarNode) and Shape.PAIRS in shape)
         if isinstance(value, MapNode) and Shape.NAMED in shape and children is not None:
             check_table(value, children, where, report)
         elif isinstance(value, ListNode) and Shape.MULTI in shape:
             _check_list(value, attribute, where, mark, report)
-        elif (isinstance(value, ScalarNode) and (Shape.PAIRS in shape or value.value is None)) or key.startswith("x-"):
-            continue
-        else:
+        elif not is_valid_scalar and not key.startswith("x-"):
             expected = "a single value" if Shape.PAIRS in shape else "a mapping"
             report.error(node.mark_of(key), where, f"expected {expected}", f"got {describe(value)}")
 

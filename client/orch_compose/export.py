@@ -64,8 +64,9 @@ class _Writer:
             for item in getattr(self._stack, section):
                 self._declare(section, item.annotations.name)
         services = {self._key(item.annotations.name): self._service(item) for item in self._stack.services}
-        if self._sections["networks"].get("default", True) is None:
-            del self._sections["networks"]["default"]
+        networks = self._sections["networks"]
+        if "default" in networks and not networks["default"]:  # every file implies it
+            del networks["default"]
         return {"services": services, **{name: table for name, table in self._sections.items() if table}}
 
     def _key(self, name: str) -> str:
@@ -79,36 +80,32 @@ class _Writer:
         if spec and section in ("secrets", "configs"):
             entry["file"] = f"./{key}"
         while True:
-            named = entry if name == (f"{self._stack.name}_{key}" if spec else key) else {"name": name, **entry}
-            if self._sections[section].setdefault(key, named or None) == (named or None):
+            implied_name = f"{self._stack.name}_{key}" if spec else key
+            named = entry if name == implied_name else {"name": name, **entry}
+            value = named or None  # an empty entry is written as null
+            if self._sections[section].setdefault(key, value) == value:
                 return key
+            # Another object has this key, such as the stack's shop_data beside the external data.
             key += "-2"
 
     def _service(self, spec: ServiceSpec) -> _Table:
-        task, container = spec.task, spec.task.container
+        task = spec.task
+        container = spec.task.container
         table = {"image": container.image, **_table(spec)}
         _put_mode(table, spec)
         for key, is_set in (("entrypoint", container.entrypoint_set), ("command", container.args_set)):
             if is_set:
                 table.setdefault(key, [])
-        if task.placement.platforms and not task.placement.platforms_from_image:
-            item = task.placement.platforms[0]
-            table["platform"] = "/".join(filter(None, (item.os, item.architecture, item.variant)))
-        for device in task.resources.limits.blkio_devices:
-            for key, (value_key, field) in BY_DEVICE.items():
-                if value := getattr(device, field):
-                    entries = table.setdefault("blkio_config", {}).setdefault(key, [])
-                    entries.append({"path": device.path, value_key: value})
-        networks = {self._declare("networks", item.target): _table(item) for item in task.networks}
-        for entry in networks.values():
-            if aliases := [name for name in entry.pop("aliases", ()) if name != self._key(spec.annotations.name)]:
-                entry["aliases"] = aliases
+        _put_platform(table, task.placement)
+        _put_block_devices(table, task.resources.limits)
+        networks = self._networks(spec)
         for route in table.get("x-orch", {}).get("routes", ()):
             if "certificate" in route:
                 route["certificate"] = self._declare("secrets", route["certificate"])
         self._add_secret_variables(table, spec)
+        partner = partner_of(task)
         rest = {
-            "network_mode": partner_of(task) and SERVICE_PREFIX + self._key(partner_of(task)),
+            "network_mode": SERVICE_PREFIX + self._key(partner) if partner else "",
             "ports": [_port(port) for port in table.pop("ports", ())],
             "privileged": container.privileges.privileged,
             "security_opt": list(_security_options(spec)),
@@ -121,25 +118,38 @@ class _Writer:
         }
         return table | {key: value for key, value in rest.items() if value}
 
+    def _networks(self, spec: ServiceSpec) -> _Table:
+        networks = {self._declare("networks", item.target): _table(item) for item in spec.task.networks}
+        implied_alias = self._key(spec.annotations.name)
+        for entry in networks.values():
+            aliases = [name for name in entry.pop("aliases", ()) if name != implied_alias]
+            if aliases:
+                entry["aliases"] = aliases
+        return networks
+
     def _add_secret_variables(self, table: _Table, spec: ServiceSpec) -> None:
-        if variables := {
-            use.variable: self._declare("secrets", use.secret_name) for use in spec.task.container.secret_env
-        }:
+        variables = {use.variable: self._declare("secrets", use.secret_name) for use in spec.task.container.secret_env}
+        if variables:
             _put(table, "x-orch.secret_environment", variables)
 
     def _reference(self, section: str, name: str, file: types.FileTarget) -> object:
-        key, entry = self._declare(section, name), _table(file)
+        key = self._declare(section, name)
+        entry = _table(file)
         return key if entry == {"target": key} else {"source": key, **entry}
 
     def _mount(self, mount: types.Mount) -> object:
-        entry, options = _table(mount), mount.volume
+        entry = _table(mount)
+        options = mount.volume
         if mount.type == types.MOUNT_TYPE_VOLUME and mount.source:
             implied = VolumeSpec(driver=options.driver.name, driver_options=options.driver.options)
             entry["source"] = self._declare(
                 "volumes", mount.source, implied if NAMESPACE_LABEL in options.labels else None
             )
-        is_short = mount.bind.create_on_only_node or (entry.get("type") == "volume" and "volume" not in entry)
-        if not is_short or not mount.source or ":" in mount.source + mount.target:
+        is_plain_volume = entry.get("type") == "volume" and "volume" not in entry
+        # Only the short syntax of a bind mount sets create_on_only_node.
+        prefers_short = mount.bind.create_on_only_node or is_plain_volume
+        fits_short = mount.source and ":" not in mount.source + mount.target
+        if not (prefers_short and fits_short):
             return entry
         flags = ",".join(filter(None, ("ro" if mount.read_only else "", mount.bind.propagation)))
         return ":".join(filter(None, (entry["source"], mount.target, flags)))
@@ -154,7 +164,10 @@ def _table(message: Any, path: str = "", table: _Table | None = None) -> _Table:
         key = with_key(path, field)
         if field.message_type and not field.is_repeated:
             _table(value, key, table)
-        elif (plain := _plain(field, value)) != {} and not (isinstance(plain, str) and (key, plain) in _DEFAULTS):
+            continue
+        plain = _plain(field, value)
+        is_default = isinstance(plain, str) and (key, plain) in _DEFAULTS
+        if plain != {} and not is_default:
             _put(table, key, plain)
     return table
 
@@ -169,15 +182,30 @@ def _plain(field: Any, value: Any) -> object:
     return spelled(field, value)
 
 
+def _put_platform(table: _Table, placement: types.Placement) -> None:
+    if placement.platforms and not placement.platforms_from_image:
+        item = placement.platforms[0]
+        table["platform"] = "/".join(filter(None, (item.os, item.architecture, item.variant)))
+
+
+def _put_block_devices(table: _Table, limits: types.Limits) -> None:
+    for device in limits.blkio_devices:
+        for key, (value_key, field) in BY_DEVICE.items():
+            if value := getattr(device, field):
+                entries = table.setdefault("blkio_config", {}).setdefault(key, [])
+                entries.append({"path": device.path, value_key: value})
+
+
 def _put_mode(table: _Table, spec: ServiceSpec) -> None:
     mode = spec.mode.WhichOneof("mode") or "replicated"
     if mode != "replicated":
         _put(table, "deploy.mode", mode.replace("_", "-"))
     if partner_of(spec.task):  # it follows its partner's count
         deploy = {key: value for key, value in table.pop("deploy", {}).items() if key != "replicas"}
-        table |= {"deploy": deploy} if deploy else {}
+        if deploy:
+            table["deploy"] = deploy
     elif mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
-        _put(table, "deploy.replicas", 0)
+        _put(table, "deploy.replicas", 0)  # protobuf does not list a 0, and a file without a count means 1
 
 
 def _put(table: _Table, key: str, value: object) -> None:
@@ -192,7 +220,8 @@ def _port(entry: _Table) -> object:
 
 
 def _tmpfs(mount: types.Mount) -> str:
-    size, mode = mount.tmpfs.size_bytes, mount.tmpfs.mode
+    size = mount.tmpfs.size_bytes
+    mode = mount.tmpfs.mode
     words = ["ro"] if mount.read_only else []
     if size:
         words.append(f"size={size}")

@@ -57,14 +57,16 @@ class ExtendsResolver:
         imported = MappingView(included, "", self._report).view("services").node.entries
         file = _File("", self._directory, replace(services, entries={**imported, **services.entries}))
         self._resolved.clear()
-        entries = {
-            key: node if is_null(node) else self._service(file, key) or node for key, node in services.entries.items()
-        }
+        entries = dict(services.entries)
+        for key, node in services.entries.items():
+            if not is_null(node):
+                entries[key] = self._service(file, key) or node
         whole = replace(services, entries=entries)
         return MapNode({**root.entries, "services": whole}, root.mark, root.key_marks)
 
     def _service(self, file: _File, key: str) -> MapNode | None:
         """Returns a service with everything it inherits, or None after an error. Each is resolved only once."""
+        # First walk up to a service that is resolved or extends nothing. Then merge on the way back down.
         chain: dict[tuple[str, str], tuple[_File, MapNode]] = {}
         while (file.path, key) not in self._resolved:
             node = file.services.entries[key]
@@ -86,14 +88,16 @@ class ExtendsResolver:
                     base = rebase_service(base, file.directory)
                 own = {word: value for word, value in child.entries.items() if word != "extends"}
                 base = merge_service(base, replace(child, entries=own))
-            self._resolved[name], file = base, child_file
+            self._resolved[name] = base
+            file = child_file
         return base
 
     def _parent(
         self, file: _File, key: str, node: MapNode, chain: Collection[tuple[str, str]]
     ) -> tuple[_File, str] | None:
         """Returns the file and name of the service that ``node`` extends, or None after an error."""
-        mark, where = node.mark_of("extends"), f"services.{key}.extends"
+        mark = node.mark_of("extends")
+        where = f"services.{key}.extends"
         name, other = _parse(node.entries["extends"])
         if not name:
             self._report.error(mark, where, "service is missing", "it names the service to extend", "add service: NAME")
@@ -115,15 +119,20 @@ class ExtendsResolver:
     def _open(self, file: _File, name: str, mark: Mark, where: str) -> _File | None:
         path = os.path.normpath(os.path.join(file.directory, name))
         if path not in self._files:
-            root = self._read(path, mark, where)
-            services = root.entries.get("services") if root is not None else None
-            if root is not None and not isinstance(services, MapNode):
-                self._report.error(
-                    mark, where, f"the file {path} has no services", "", "name the file that defines the service"
-                )
-            found = _File(path, os.path.dirname(path), services) if isinstance(services, MapNode) else None
-            self._files[path] = found
+            self._files[path] = self._load(path, mark, where)
         return self._files[path]
+
+    def _load(self, path: str, mark: Mark, where: str) -> _File | None:
+        root = self._read(path, mark, where)
+        if root is None:
+            return None
+        services = root.entries.get("services")
+        if not isinstance(services, MapNode):
+            self._report.error(
+                mark, where, f"the file {path} has no services", "", "name the file that defines the service"
+            )
+            return None
+        return _File(path, os.path.dirname(path), services)
 
 
 def _parse(extends: Node) -> tuple[str, str]:

@@ -39,8 +39,9 @@ def editable_text(stored: StackSpec, source: str) -> str:
 def _with_route_ports(spec: StackSpec, stored: StackSpec) -> StackSpec:
     """Adds the ports that the managers took from images."""
     ports = {route_name(route): route.port for service in stored.services for route in service.endpoint.routes}
-    for route in (route for service in spec.services for route in service.endpoint.routes):
-        route.port = route.port or ports.get(route_name(route), 0)
+    for service in spec.services:
+        for route in service.endpoint.routes:
+            route.port = route.port or ports.get(route_name(route), 0)
     return spec
 
 
@@ -50,7 +51,8 @@ def load_isolated(text: str, stored: StackSpec) -> LoadedStack:
     Raises:
         ComposeError: the file is invalid, or needs other files or variables.
     """
-    loaded, unedited = _load(text, stored), StackSpec()
+    loaded = _load(text, stored)
+    unedited = StackSpec()
     with suppress(ComposeError):
         unedited = _load(export_stack(stored), stored).spec
     # What was not edited stays exactly as it is, even if another client has given it a spelling that no file has.
@@ -58,6 +60,7 @@ def load_isolated(text: str, stored: StackSpec) -> LoadedStack:
     for service in loaded.spec.services:
         if service in unedited.services:
             service.CopyFrom(current.get(service.annotations.name, service))
+    # An export declares the volumes that mounts only imply. Those must not become new objects of the stack.
     owned = {volume.annotations.name for volume in stored.volumes}
     for volume in unedited.volumes:
         if volume.annotations.name not in owned and volume in loaded.spec.volumes:
@@ -77,7 +80,8 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
 
     # Without a directory, relative paths stay relative. An empty env file takes the place of .env.
     options = LoadOptions("", {}, stored.name, env_files=(SourceFile(DOTENV, ""),))
-    file, report = SourceFile(f"{stored.name}.yml", text), Report()
+    file = SourceFile(f"{stored.name}.yml", text)
+    report = Report()
     try:
         model = load_model([file], options, read_file)
         root = MappingView(model.root, "", report)
@@ -94,15 +98,17 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
         if not report.problems:
             raise
     report.raise_if_problems()
-    for items, kept in (
-        (loaded.spec.secrets, loaded.spec.kept_secrets),
-        (loaded.spec.configs, loaded.spec.kept_configs),
-    ):
+    _list_kept(loaded.spec)
+    return loaded._replace(builds=(), warnings=(*loaded.warnings, *report.warnings))
+
+
+def _list_kept(spec: StackSpec) -> None:
+    """Replaces each placeholder from `_keep_contents` with a request to keep the stored content."""
+    for items, kept in ((spec.secrets, spec.kept_secrets), (spec.configs, spec.kept_configs)):
         for item in items:
             if item.data == _KEPT_DATA:
                 item.ClearField("data")
                 kept.append(item.annotations.name)
-    return loaded._replace(builds=(), warnings=(*loaded.warnings, *report.warnings))
 
 
 def _with_advice(problem: Problem) -> Problem:
@@ -116,7 +122,7 @@ def _keep_contents(root: MappingView, stored: StackSpec) -> None:
         names = {item.annotations.name for item in getattr(stored, section)}
         for key, view in root.named(section):
             source = next(filter(view.has, ("file", "environment")), "")
-            if not source or isinstance(view.get("external"), MapNode) or view.boolean("external"):
+            if not source or _is_external(view):
                 continue
             name = view.text("name") or f"{stored.name}_{key}"
             if name not in names:
@@ -128,16 +134,23 @@ def _keep_contents(root: MappingView, stored: StackSpec) -> None:
             root.view(section).node.entries[key] = MapNode(entries, view.node.mark, view.node.key_marks)
 
 
+def _is_external(view: MappingView) -> bool:
+    return isinstance(view.get("external"), MapNode) or bool(view.boolean("external"))
+
+
 def _check_services(root: MappingView, spec: StackSpec) -> None:
     """Reports what would mean something else on the machine of the file's author."""
-    for (_, view), service in zip(sorted(root.named("services"), key=lambda pair: pair[0]), spec.services, strict=True):
+    views = sorted(root.named("services"), key=lambda pair: pair[0])  # in the order of the specs
+    for (_, view), service in zip(views, spec.services, strict=True):
         container = service.task.container
         if view.has("build"):
             why = f"the service uses the existing image {container.image}"
             view.warn("build", "the page does not build images", why, "to build it, use orch deploy --build")
-        for name in (name for name, value in view.pairs("environment").items() if value is None):
-            view.warn("environment", f"{name} is left out", "the page has no variables", "write its value")
+        for name, value in view.pairs("environment").items():
+            if value is None:
+                view.warn("environment", f"{name} is left out", "the page has no variables", "write its value")
         for mount in container.mounts:
             if mount.type == MOUNT_TYPE_BIND and not mount.source.startswith("/"):
-                what, why = f"the path {mount.source} is relative", "a file on the page is in no directory"
+                what = f"the path {mount.source} is relative"
+                why = "a file on the page is in no directory"
                 view.error("volumes", what, why, "write the absolute path on the node")

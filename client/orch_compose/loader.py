@@ -91,7 +91,7 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
     report = Report(warnings=list(options.warnings))
     reader = SourceReader(read_file, report)
     variables = reader.variables(options.directory, options.env_files, options.environment)
-    raw = [root for file in files if (root := reader.parse(file)) is not None]
+    raw = reader.parse_all(files)
     report.raise_if_problems()
     if not raw:
         raise ComposeError([Problem(None, "", "no stack file was specified", "", "pass one as an argument or with -c")])
@@ -111,7 +111,7 @@ def read_stack_name(files: Sequence[SourceFile], options: LoadOptions, read_file
     report = Report()
     reader = SourceReader(read_file, report)
     variables = reader.variables(options.directory, options.env_files, options.environment)
-    raw = [root for file in files if (root := reader.parse(file)) is not None]
+    raw = reader.parse_all(files)
     name, _ = _stack_name(raw, files[0].name, options, variables, report)
     report.raise_if_problems()
     return name
@@ -181,7 +181,8 @@ def _check_names(spec: StackSpec, report: Report) -> None:
         # Several keys may name the same object if their definitions are identical.
         seen: dict[str, bytes] = {}
         for index in reversed(range(len(items))):
-            name, content = items[index].annotations.name, items[index].SerializeToString(deterministic=True)
+            name = items[index].annotations.name
+            content = items[index].SerializeToString(deterministic=True)
             if name not in seen:
                 seen[name] = content
             elif seen[name] == content:
@@ -198,8 +199,10 @@ def _stack_name(
     for root in roots:
         node = root.entries.get("name")
         if node is not None and not is_null(node):
+            # The whole file is interpolated later, and that reports any problem.
             replaced = interpolate(node, variables, "name", Report(), set())
-            written, mark = getattr(replaced, "text", ""), root.mark_of("name")
+            written = getattr(replaced, "text", "")
+            mark = root.mark_of("name")
     candidates = {
         NameSource.COMMAND_LINE: options.stack,
         NameSource.KEY: normalize_stack_name(written) or written,
@@ -210,7 +213,10 @@ def _stack_name(
     source = next((source for source in NameSource if candidates[source]), NameSource.DIRECTORY)
     name = candidates[source]
     if problem := stack_name_problem(name):
-        mark, where = (mark, "name") if source is NameSource.KEY else (None, source.value)
+        where = "name"
+        if source is not NameSource.KEY:
+            mark = None
+            where = source.value
         report.error(mark, where, f"{name!r} is not a valid stack name", problem, "set one with --stack NAME")
     return name, source
 
@@ -258,7 +264,8 @@ def _active_services(
             continue
         service_profiles = MappingView(node, f"services.{key}", report).unique_strings("profiles")
         known.update(service_profiles)
-        if not service_profiles or "*" in profiles or profiles & set(service_profiles):
+        is_requested = "*" in profiles or not profiles.isdisjoint(service_profiles)
+        if is_requested or not service_profiles:
             active[key] = node
         else:
             skipped[key] = f"{key} ({', '.join(service_profiles)})"

@@ -50,8 +50,13 @@ def _drop_reset(node: MapNode) -> MapNode:
     entries: dict[str, Node] = {}
     for key, value in node.entries.items():
         if value.tag != RESET:
-            entries[key] = _drop_reset(value) if isinstance(value, MapNode) else value
+            entries[key] = _unmerged(value)
     return MapNode(entries, node.mark, node.key_marks)
+
+
+def _unmerged(node: Node) -> Node:
+    """Returns a value that is taken as a whole, so that its ``!reset`` tags have nothing to remove."""
+    return _drop_reset(node) if isinstance(node, MapNode) else node
 
 
 def _merge_table(base: MapNode, later: MapNode, table: Table | None) -> MapNode:
@@ -61,27 +66,29 @@ def _merge_table(base: MapNode, later: MapNode, table: Table | None) -> MapNode:
         if value.tag == RESET:
             entries.pop(key, None)
             continue
-        if key in entries and is_null(value) and not value.tag:
+        is_bare_key = is_null(value) and not value.tag
+        if is_bare_key and key in entries:
             continue
-        attribute = (find(table, key) if table is not None else None) or _PLAIN
+        attribute = find(table or {}, key) or _PLAIN
         if key in entries:
             entries[key] = _merge_value(entries[key], value, attribute, key)
         else:
-            entries[key] = _drop_reset(value) if isinstance(value, MapNode) else value
-        if value.tag == OVERRIDE or isinstance(value, ScalarNode) or key not in marks:
+            entries[key] = _unmerged(value)
+        is_replaced = value.tag == OVERRIDE or isinstance(value, ScalarNode)
+        if is_replaced or key not in marks:
             marks[key] = later.mark_of(key)
     return MapNode(entries, base.mark, marks)
 
 
 def _merge_value(base: Node, later: Node, attribute: Attribute, key: str) -> Node:  # noqa: PLR0911 - one return per rule
     if later.tag == OVERRIDE or attribute.merge is Merge.REPLACE or is_null(base):
-        return _drop_reset(later) if isinstance(later, MapNode) else later
+        return _unmerged(later)
     if attribute.merge is Merge.BY_TARGET:
         return _merge_entries(base, later, lambda item: _absolute_target(item, key))
     if attribute.merge is Merge.BY_PORT:
         return _merge_entries(base, later, _port_key)
-    if attribute.merge is Merge.LOGGING and len({_driver(base), _driver(later)} - {""}) > 1:
-        return _drop_reset(later) if isinstance(later, MapNode) else later
+    if attribute.merge is Merge.LOGGING and _drivers_differ(base, later):
+        return _unmerged(later)
     shape = attribute.shape
     if key == "build":
         base, later = _as_context(base), _as_context(later)
@@ -108,7 +115,7 @@ def _merge_named(base: MapNode, later: MapNode, children: Table | None) -> MapNo
         elif isinstance(present, MapNode) and isinstance(value, MapNode) and value.tag != OVERRIDE:
             entries[name] = _merge_table(present, value, children)
         elif present is None or not is_null(value):
-            entries[name] = _drop_reset(value) if isinstance(value, MapNode) else value
+            entries[name] = _unmerged(value)
     return MapNode(entries, base.mark, marks)
 
 
@@ -178,8 +185,9 @@ def _port_key(item: Node) -> object:
     return id(item)
 
 
-def _driver(node: Node) -> str:
-    return _text(node, "driver") if isinstance(node, MapNode) else ""
+def _drivers_differ(base: Node, later: Node) -> bool:
+    drivers = {_text(node, "driver") for node in (base, later) if isinstance(node, MapNode)}
+    return len(drivers - {""}) > 1
 
 
 def _as_context(node: Node) -> Node:

@@ -24,7 +24,9 @@ def _bound_device(directory: str, options: Node) -> Node:
     if not isinstance(options, MapNode):
         return options
     texts = {name: node.text for name, node in options.entries.items() if isinstance(node, ScalarNode)}
-    return change_entries(options, {"device": partial(_absolute, directory)} if FileSystem.parse(texts).is_bind else {})
+    if not FileSystem.parse(texts).is_bind:
+        return options
+    return change_entries(options, {"device": partial(_absolute, directory)})
 
 
 def each_named(change: Callable[[MapNode], Node]) -> Callable[[Node], Node]:
@@ -39,91 +41,100 @@ def each_named(change: Callable[[MapNode], Node]) -> Callable[[Node], Node]:
     return apply
 
 
-def _absolute(directory: str, node: Node) -> Node:
-    if not isinstance(node, ScalarNode) or is_null(node) or node.text[:1] in ("", "~") or "://" in node.text:
-        return node
-    text = os.path.normpath(os.path.join(directory, node.text))
+def _with_text(node: ScalarNode, text: str) -> ScalarNode:
     return replace(node, value=text, text=text)
+
+
+def _join(directory: str, path: str) -> str:
+    is_relative_to_file = path and not path.startswith("~") and "://" not in path
+    return os.path.normpath(os.path.join(directory, path)) if is_relative_to_file else path
+
+
+def _absolute(directory: str, node: Node) -> Node:
+    if not isinstance(node, ScalarNode) or is_null(node):
+        return node
+    return _with_text(node, _join(directory, node.text))
 
 
 def rebase_service(service: MapNode, directory: str) -> MapNode:
     """Returns the service with its relative paths made absolute."""
-    path = partial(_absolute, directory)
+    return change_entries(
+        service,
+        {
+            "build": partial(_build, directory),
+            "env_file": each_item(partial(_env_file, directory)),
+            "label_file": each_item(partial(_absolute, directory)),
+            "security_opt": each_item(partial(_security_option, directory)),
+            "volumes": each_item(partial(_volume, directory)),
+        },
+    )
 
-    def under(key: str) -> Callable[[Node], Node]:
-        """Returns a function that resolves a scalar, or the value of ``key`` in a mapping."""
 
-        def change(node: Node) -> Node:
-            if isinstance(node, ScalarNode):
-                return path(node)
-            return change_entries(node, {key: path}) if isinstance(node, MapNode) else node
+def _env_file(directory: str, node: Node) -> Node:
+    if isinstance(node, MapNode):
+        return change_entries(node, {"path": partial(_absolute, directory)})
+    return _absolute(directory, node)
 
-        return change
 
-    def context(node: Node) -> Node:
-        return (
-            node
-            if isinstance(node, ScalarNode) and (node.text.startswith("service:") or is_remote(node.text))
-            else path(node)
-        )
+def _build(directory: str, node: Node) -> Node:
+    if not isinstance(node, MapNode):
+        return _context(directory, node)
+    named = partial(_named_contexts, directory)
+    return change_entries(node, {"context": partial(_context, directory), "additional_contexts": named, "ssh": named})
 
-    def after(separator: str) -> Callable[[Node], Node]:
-        """Returns a function that resolves the path after a separator, as in ``NAME=path``."""
 
-        def change(node: Node) -> Node:
-            if not isinstance(node, ScalarNode):
-                return node
-            name, found, rest = node.text.partition(separator)
-            moved = context(replace(node, value=rest, text=rest)) if found and rest else None
-            if not isinstance(moved, ScalarNode):
-                return node
-            return replace(node, value=f"{name}{separator}{moved.text}", text=f"{name}{separator}{moved.text}")
+def _is_local(context: str) -> bool:
+    return not context.startswith("service:") and not is_remote(context)
 
-        return change
 
-    def contexts(node: Node) -> Node:
-        if isinstance(node, MapNode):
-            return change_entries(node, dict.fromkeys(node.entries, context))
-        return each_item(after("="))(node)
+def _context(directory: str, node: Node) -> Node:
+    return _absolute(directory, node) if isinstance(node, ScalarNode) and _is_local(node.text) else node
 
-    def security(node: Node) -> Node:
-        if not isinstance(node, ScalarNode) or not node.text.startswith("seccomp") or "unconfined" in node.text:
-            return node
-        return after("=" if "=" in node.text else ":")(node)
 
-    def build(node: Node) -> Node:
-        if isinstance(node, MapNode):
-            return change_entries(node, {"context": context, "additional_contexts": contexts, "ssh": contexts})
-        return context(node)
+def _named_contexts(directory: str, node: Node) -> Node:
+    if isinstance(node, MapNode):
+        return change_entries(node, dict.fromkeys(node.entries, partial(_context, directory)))
+    return each_item(partial(_path_after, "=", directory))(node)
 
-    def volume(node: Node) -> Node:
-        if isinstance(node, ScalarNode):
-            source, colon, rest = node.text.partition(":")
-            if not colon or not source.startswith("."):
-                return node
-            text = f"{os.path.normpath(os.path.join(directory, source))}:{rest}"
-            return replace(node, value=text, text=text)
-        kind = node.entries.get("type") if isinstance(node, MapNode) else None
-        is_bind = isinstance(kind, ScalarNode) and kind.text == "bind"
-        return under("source")(node) if is_bind else node
 
-    changes = {
-        "build": build,
-        "env_file": each_item(under("path")),
-        "label_file": each_item(path),
-        "security_opt": each_item(security),
-        "volumes": each_item(volume),
-    }
-    return change_entries(service, changes)
+def _path_after(separator: str, directory: str, node: Node) -> Node:
+    """Resolves the path after a separator, as in ``NAME=path``."""
+    if not isinstance(node, ScalarNode):
+        return node
+    name, _, path = node.text.partition(separator)
+    if not path or not _is_local(path):
+        return node
+    return _with_text(node, name + separator + _join(directory, path))
+
+
+def _security_option(directory: str, node: Node) -> Node:
+    text = node.text if isinstance(node, ScalarNode) else ""
+    if not text.startswith("seccomp") or "unconfined" in text:
+        return node
+    return _path_after("=" if "=" in text else ":", directory, node)
+
+
+def _volume(directory: str, node: Node) -> Node:
+    if isinstance(node, ScalarNode):
+        source, colon, rest = node.text.partition(":")
+        if colon and source.startswith("."):  # any other source is absolute, or the name of a volume
+            return _with_text(node, f"{_join(directory, source)}:{rest}")
+    elif isinstance(node, MapNode):
+        kind = node.entries.get("type")
+        if isinstance(kind, ScalarNode) and kind.text == "bind":
+            return change_entries(node, {"source": partial(_absolute, directory)})
+    return node
 
 
 def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
     """Returns a function that applies ``change`` to each item of a list, or to a single value."""
-    return lambda node: (
-        ListNode([change(item) for item in node.items], node.mark, node.tag)
-        if isinstance(node, ListNode)
-        else change(node)
-    )
+
+    def apply(node: Node) -> Node:
+        if isinstance(node, ListNode):
+            return ListNode([change(item) for item in node.items], node.mark, node.tag)
+        return change(node)
+
+    return apply
 
 
 def change_entries(node: MapNode, changes: dict[str, Callable[[Node], Node]]) -> MapNode:

@@ -45,6 +45,7 @@ class Definition(NamedTuple):
     name: str
     external: bool
     labels: Mapping[str, str] = {}
+    #: The IP versions, 4 and 6, for which a network has a subnet.
     subnets: frozenset[int] = frozenset()
 
 
@@ -104,7 +105,8 @@ def _read_definition(view: MappingView, key: str, stack: str, *, placeholders: b
         is_external = view.boolean("external") or False
     full = name or (key if is_external else f"{stack}_{key}")
     mark_key = "name" if name else ""
-    if not (VOLUME_NAME.match(fill_in(full, "x")) if placeholders else _OBJECT_NAME.fullmatch(full)):
+    is_valid = VOLUME_NAME.match(fill_in(full, "x")) if placeholders else _OBJECT_NAME.fullmatch(full)
+    if not is_valid:
         view.error(
             mark_key,
             f"{full!r} is not a valid name",
@@ -149,10 +151,11 @@ def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]
         item = _read_definition(view, key, project.stack)
         spec = _network_spec(view, item, project)
         subnets = frozenset(6 if ":" in pool.subnet else 4 for pool in spec.ipam.pools if pool.subnet)
-        item = Definition(item.name, item.external, item.labels, subnets)
-        project.networks[key] = item
+        project.networks[key] = item._replace(subnets=subnets)
         specs[key] = spec
-        for problem in () if is_used else (*view.report.problems, *view.report.warnings):
+        if is_used:
+            continue
+        for problem in (*view.report.problems, *view.report.warnings):
             project.report.warn(problem.mark, problem.path, problem.what, "no service uses this network", problem.hint)
     return specs
 
@@ -177,13 +180,12 @@ def _network_spec(view: MappingView, item: Definition, project: Project) -> Netw
     elif driver in DIRECT_DRIVERS:
         spec.driver = driver
     elif driver not in (None, "overlay"):
+        is_predefined = driver in (HOST, "null", NONE)
         view.error(
             "driver",
             f"the driver {driver!r} is not supported",
             "stack networks must be overlay, macvlan or ipvlan",
-            "for the host network, use network_mode: host"
-            if driver in (HOST, "null", NONE)
-            else "use overlay, or omit the driver",
+            "for the host network, use network_mode: host" if is_predefined else "use overlay, or omit the driver",
         )
     _driver_options(view, spec)
     _ipam(view.view("ipam"), spec)
@@ -394,7 +396,8 @@ def _read_source(view: MappingView, source: str, project: Project, limit: int) -
     if not text:
         unavailable(source, "the value is empty", "a deploy needs it")
     elif source == "environment":
-        if text in (variables := project.variables_at(view.get(source))):
+        variables = project.variables_at(view.get(source))
+        if text in variables:
             return variables[text].encode("utf-8", "surrogateescape")
         unavailable(
             source,

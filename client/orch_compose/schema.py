@@ -84,4 +84,6 @@ EXTENSION: Final = accept("extension fields are ignored")
 
 def find(table: Table, key: str) -> Attribute | None:
     """Returns the row for ``key``. Unlisted ``x-`` keys share one row."""
-    return table.get(key) or (table.get("x-", EXTENSION) if key.startswith("x-") else None)
+    if key not in table and key.startswith("x-"):
+        return table.get("x-", EXTENSION)
+    return table.get(key)

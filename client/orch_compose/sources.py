@@ -56,6 +56,10 @@ class SourceReader:
             return None
         return read_yaml(valid_text(file.text, mark, "", self._report), file.name, self._report, self._budget)
 
+    def parse_all(self, files: Sequence[SourceFile]) -> list[MapNode]:
+        """Returns the trees of the files that can be parsed."""
+        return [root for root in map(self.parse, files) if root is not None]
+
     def variables(
         self, directory: str, env_files: Sequence[SourceFile], environment: Mapping[str, str]
     ) -> dict[str, str]:
@@ -99,7 +103,7 @@ class SourceReader:
     def _included(self, root: MapNode, directory: str, variables: Mapping[str, str]) -> MapNode | None:
         """Returns the definitions of all projects that ``root`` includes, or None if it includes none."""
         projects = []
-        seen: dict[tuple[str, str], Node] = {}
+        seen: dict[str, dict[str, Node]] = {}
         for node, where in MappingView(root, "", self._report).items("include"):
             entry = MappingView(
                 node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, self._report
@@ -107,16 +111,7 @@ class SourceReader:
             project = MappingView(self._include(entry, directory, variables), "", self._report)
             sections: dict[str, Node] = {}
             for section in filter(project.has, _SECTIONS):
-                table = project.view(section)
-                new = {}
-                for name, item in table.node.entries.items():
-                    first = seen.setdefault((section, name), item)
-                    if first is not item:
-                        if to_plain(first) == to_plain(item):
-                            continue
-                        table.warn(name, f"also defined at {first.mark}", "the two definitions are merged")
-                    new[name] = item
-                sections[section] = replace(table.node, entries=new)
+                sections[section] = _without_repeats(project.view(section), seen.setdefault(section, {}))
             projects.append(MapNode(sections, root.mark))
         return merge_files(projects) if projects else None
 
@@ -139,10 +134,10 @@ class SourceReader:
             entry.error("path", "includes are nested too deeply", why, "include the files from the first one")
         self._report.raise_if_problems()
         mark = entry.node.mark
-        parsed = [root for path in paths if (root := self._load(path, mark, entry.path))]
-        env_files = [
-            file for name in entry.strings("env_file") if (file := self._open(absolute(name), mark, entry.path))
-        ]
+        loaded = [self._load(path, mark, entry.path) for path in paths]
+        parsed = [root for root in loaded if root is not None]
+        opened = [self._open(absolute(name), mark, entry.path) for name in entry.strings("env_file")]
+        env_files = [file for file in opened if file is not None]
         project_dir = absolute(entry.text("project_directory") or os.path.dirname(paths[0]))
         own_variables = self.variables(project_dir, env_files, variables)
         self._including.append(paths[0])
@@ -150,7 +145,7 @@ class SourceReader:
         self._including.pop()
         project = change_entries(project, {"services": each_named(partial(_make_explicit, own_variables))})
         for scalar in iter_scalars(project):
-            if scalar.scope is None:
+            if scalar.scope is None:  # a value from a nested include keeps the variables of its own project
                 scalar.scope = own_variables
         return rebase_project(project, project_dir)
 
@@ -202,6 +197,19 @@ class SourceReader:
             why = f"the limit is {defaults.STACK_FILE_BYTES} bytes"
             self._report.error(mark, "", "the file is too large", why, "split the stack")
         return size_bytes <= defaults.STACK_FILE_BYTES
+
+
+def _without_repeats(section: MappingView, seen: dict[str, Node]) -> MapNode:
+    """Drops the definitions that an earlier include has too, as when two files include the same third one."""
+    new = {}
+    for name, item in section.node.entries.items():
+        first = seen.setdefault(name, item)
+        if first is not item:
+            if to_plain(first) == to_plain(item):
+                continue
+            section.warn(name, f"also defined at {first.mark}", "the two definitions are merged")
+        new[name] = item
+    return replace(section.node, entries=new)
 
 
 def _make_explicit(variables: Mapping[str, str], service: MapNode) -> MapNode:

@@ -68,7 +68,8 @@ def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
     if "Labels" in document:
         spec.annotations.labels.clear()
         spec.annotations.labels.update(document.mapping("Labels"))
-    orchestration, ca = document.child("Orchestration"), document.child("CAConfig")
+    orchestration = document.child("Orchestration")
+    ca = document.child("CAConfig")
     if "TaskHistoryRetentionLimit" in orchestration:
         limit = orchestration.integer("TaskHistoryRetentionLimit", -(2**63))
         spec.orchestration.task_history_limit = limit
@@ -86,7 +87,8 @@ def _duration_ms(document: Document, key: str) -> int:
 def _refuse_unsupported(document: Document, name: str) -> None:
     if document.text("Name") not in {"", "default", name}:
         raise document.error("Name", "the cluster can be renamed only with `orch cluster update --name`")
-    raft, ca = document.child("Raft"), document.child("CAConfig")
+    raft = document.child("Raft")
+    ca = document.child("CAConfig")
     for key, fixed in _RAFT.items():
         if raft.integer(key) not in {0, fixed}:
             raise raft.error(key, f"it is always {fixed} in orch; leave it out")

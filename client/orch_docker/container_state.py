@@ -24,7 +24,8 @@ def is_restarting(task: Task) -> bool:
     if not has_ended(task):
         return bool(task.runs.restarts) and not task.status.container.container_id
     policy = task.spec.restart
-    if task.spec.standalone.stays_stopped or 0 < policy.max_attempts <= task.runs.restarts:
+    has_no_attempts_left = 0 < policy.max_attempts <= task.runs.restarts
+    if task.spec.standalone.stays_stopped or has_no_attempts_left:
         return False
     return task.desired_state == types.TASK_STATE_RUNNING and decide_restart(task, (), policy, 0).restart
 
@@ -47,6 +48,9 @@ def is_running(task: Task) -> bool:
 def exit_code(task: Task) -> int:
     """Returns the latest exit status. As in Docker, it is 0 while the container runs, and 255 if it was lost."""
     status = last_run(task)
-    if task.status.error and is_standalone(task) and not task.status.HasField("container"):
+    failed_to_start = task.status.error and not task.status.HasField("container")
+    if failed_to_start and is_standalone(task):
         return _EXIT_NOT_STARTED
-    return status.exit_code if status.HasField("exit_code") or container_state(task) != "exited" else _EXIT_LOST
+    if not status.HasField("exit_code") and container_state(task) == "exited":
+        return _EXIT_LOST
+    return status.exit_code

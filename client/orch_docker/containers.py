@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_docker.container_state import container_state, exit_code, is_restarting, is_running
 from orch_docker.documents import Document, Json, omit_empty, timestamp_ms
-from orch_docker.fields import write_fields
+from orch_docker.fields import NS_PER_MS, write_fields
 from orch_docker.host_config import (
     host_config,
     is_short_tmpfs,
@@ -83,9 +83,14 @@ class DescribedContainer:
     @property
     def mounts(self) -> list[Mount]:
         """The mounts of the container and its image, with the names of anonymous volumes. ``Tmpfs`` is left out."""
-        task, mounts = self.task, {}
-        for mount in (copy.deepcopy(each) for each in task.spec.container.mounts if not is_short_tmpfs(task, each)):
-            mount.source, mount.target = expand(mount.source, task, self.node), expand(mount.target, task, self.node)
+        task = self.task
+        mounts = {}
+        for original in task.spec.container.mounts:
+            if is_short_tmpfs(task, original):
+                continue
+            mount = copy.deepcopy(original)
+            mount.source = expand(mount.source, task, self.node)
+            mount.target = expand(mount.target, task, self.node)
             mounts[mount_path(mount.target)] = mount
         for target, name in volumes_by_target(task, self.image.child("Volumes").raw, self.node).items():
             mounts.setdefault(target, Mount(type=MOUNT_TYPE_VOLUME, target=target)).source = name
@@ -95,8 +100,8 @@ class DescribedContainer:
     def health(self) -> str:
         """``none``, ``starting``, ``healthy`` or ``unhealthy``."""
         status = self.task.status
-        is_checked = self._healthcheck().get("Test", ["NONE"]) != ["NONE"]
-        is_checked = is_checked or has_port_check(self.task.spec.container.healthcheck)
+        has_command = self._healthcheck().get("Test", ["NONE"]) != ["NONE"]
+        is_checked = has_command or has_port_check(self.task.spec.container.healthcheck)
         if is_checked and not status.health.state and is_running(self.task):
             return "starting" if status.state == TASK_STATE_STARTING else "healthy"
         return enum_word(HealthState, status.health.state)
@@ -123,7 +128,8 @@ class DescribedContainer:
     def details(self) -> Json:
         """Returns the response to an inspect request."""
         task = self.task
-        path, *arguments = self._entrypoint() + self._command() or [""]
+        words = self._entrypoint() + self._command()
+        path, *arguments = words or [""]
         ports = dict.fromkeys(self._exposed()) | port_bindings(task) if is_running(task) else {}
         return {
             "Id": container_id(task),
@@ -167,16 +173,17 @@ class DescribedContainer:
 
     def _ports(self) -> list[Json]:
         bound = port_bindings(self.task)
-        unbound = (name.partition("/") for name in self._exposed() if name not in bound)
-        exposed = [
-            {"PrivatePort": int(port), "Type": protocol or "tcp"}
-            for port, _, protocol in unbound
-            if is_decimal(port) and int(port) < 2**16
-        ]
-        return [*published_ports(self.task), *exposed]
+        ports = published_ports(self.task)
+        for name in self._exposed():
+            number, _, protocol = name.partition("/")
+            is_port = is_decimal(number) and int(number) < 2**16  # an image can expose any text
+            if is_port and name not in bound:
+                ports.append({"PrivatePort": int(number), "Type": protocol or "tcp"})
+        return ports
 
     def _status(self, now_ms: int) -> str:
-        status, state = self.task.status, container_state(self.task)
+        status = self.task.status
+        state = container_state(self.task)
         if state == "created":
             return "Created"
         if state in {"exited", "restarting"}:
@@ -187,7 +194,9 @@ class DescribedContainer:
         return f"Up {uptime}" if note == "none" else f"Up {uptime} ({note})"
 
     def _state(self) -> Json:
-        task, status, health = self.task, last_run(self.task), self.task.status.health
+        task = self.task
+        status = last_run(self.task)
+        health = self.task.status.health
         state: Json = {
             "Status": container_state(task),
             "Running": is_running(task) or is_restarting(task),
@@ -217,10 +226,10 @@ class DescribedContainer:
         check = self.task.spec.container.healthcheck
         overrides = {
             "Test": list(check.test),
-            "Interval": check.interval_ms * 10**6,
-            "Timeout": check.timeout_ms * 10**6,
-            "StartPeriod": check.start_period_ms * 10**6,
-            "StartInterval": check.start_interval_ms * 10**6,
+            "Interval": check.interval_ms * NS_PER_MS,
+            "Timeout": check.timeout_ms * NS_PER_MS,
+            "StartPeriod": check.start_period_ms * NS_PER_MS,
+            "StartInterval": check.start_interval_ms * NS_PER_MS,
             "Retries": check.retries,
         }
         inherited = {} if has_port_check(check) else self.image.child("Healthcheck").raw

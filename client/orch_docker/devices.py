@@ -27,7 +27,8 @@ def read_device_requests(host: Document, container: ContainerSpec) -> None:
 
 
 def _requests(item: Document) -> Iterator[DeviceRequest]:
-    count, ids = item.integer("Count", -1, defaults.NODE_DEVICES), item.texts("DeviceIDs")
+    count = item.integer("Count", -1, defaults.NODE_DEVICES)
+    ids = item.texts("DeviceIDs")
     match item.raw.get("Capabilities"):
         case [list(first), *_]:
             capabilities = list(map(str, first))

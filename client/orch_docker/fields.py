@@ -27,7 +27,12 @@ FieldTable = tuple[JsonField, ...]
 
 def write_fields(table: FieldTable, message: Any) -> Json:
     """Returns the JSON object for a message."""
-    return {field.key: value for field in table if (value := field.write(message)) is not None}
+    document = {}
+    for field in table:
+        value = field.write(message)
+        if value is not None:
+            document[field.key] = value
+    return document
 
 
 def read_fields(table: FieldTable, body: Document, message: Any) -> None:
@@ -41,7 +46,11 @@ def _scalar(key: str, name: str, get: Callable[[Document, str], object], *, alwa
         if value := get(body, key):
             setattr(message, name, value)
 
-    return JsonField(key, lambda message: getattr(message, name) if always else getattr(message, name) or None, read)
+    def write(message: Any) -> object:
+        value = getattr(message, name)
+        return value if value or always else None
+
+    return JsonField(key, write, read)
 
 
 def text(key: str, name: str) -> JsonField:
@@ -89,13 +98,20 @@ def duration(key: str, name: str, *, optional: bool = False, always: bool = Fals
     """
 
     def write(message: Any) -> int | None:
-        value: int = getattr(message, name) * NS_PER_MS + (getattr(message, remainder) if remainder else 0)
-        return min(value, 2**63 - 1) if value or always or (optional and message.HasField(name)) else None
+        value_ns: int = getattr(message, name) * NS_PER_MS
+        if remainder:
+            value_ns += getattr(message, remainder)
+        shows_zero = always or (optional and message.HasField(name))
+        return min(value_ns, 2**63 - 1) if value_ns or shows_zero else None
 
     def read(body: Document, message: Any) -> None:
-        whole_ms, rest_ns = divmod(body.integer(key), NS_PER_MS)
-        if whole_ms or rest_ns or (optional and key in body):
-            setattr(message, name, whole_ms if remainder else whole_ms or min(rest_ns, 1))
+        value_ns = body.integer(key)
+        whole_ms, rest_ns = divmod(value_ns, NS_PER_MS)
+        if value_ns and not remainder:
+            whole_ms = max(whole_ms, 1)
+        keeps_zero = optional and key in body
+        if value_ns or keeps_zero:
+            setattr(message, name, whole_ms)
         if remainder and rest_ns:
             setattr(message, remainder, rest_ns)
 

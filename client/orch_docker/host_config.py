@@ -1,4 +1,8 @@
-"""Describes a container's resources, privileges, mounts and networks in Docker's form. Performs no I/O."""
+"""Describes a container's resources, privileges, mounts and networks in Docker's form. Performs no I/O.
+
+Docker shows a setting as the client wrote it, and has several spellings for one mount or option. A standalone
+container therefore keeps its ``spellings``. One is used only if it agrees with the spec, so it cannot hide what runs.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +61,11 @@ _NO_BRIDGE: Final[Json] = {
 
 def network_mode(task: Task, networks: Mapping[str, Network]) -> str:
     """Returns ``HostConfig.NetworkMode``. Swarm reports ``bridge`` for tasks on overlay networks."""
-    attached = task.spec.networks if is_standalone(task) else ()
-    names = (_network(networks, item.target).spec.annotations.name for item in attached)
-    return task.spec.container.namespaces.network or next(names, "bridge")
+    if task.spec.container.namespaces.network:
+        return task.spec.container.namespaces.network
+    if is_standalone(task) and task.spec.networks:
+        return _network(networks, task.spec.networks[0].target).spec.annotations.name
+    return "bridge"
 
 
 def _network(networks: Mapping[str, Network], network_id: str) -> Network:
@@ -70,7 +76,8 @@ def _network(networks: Mapping[str, Network], network_id: str) -> Network:
 
 def host_config(task: Task, networks: Mapping[str, Network]) -> Json:
     """Returns ``HostConfig``, given the networks by ID."""
-    spec, standalone = task.spec.container, task.spec.standalone
+    spec = task.spec.container
+    standalone = task.spec.standalone
     return {
         **_UNSET,
         **_resources(task),
@@ -107,7 +114,8 @@ def host_config(task: Task, networks: Mapping[str, Network]) -> Json:
 
 
 def _security_options(task: Task) -> list[str]:
-    privileges, spellings = task.spec.container.privileges, task.spec.standalone.spellings
+    privileges = task.spec.container.privileges
+    spellings = task.spec.standalone.spellings
     values = {"seccomp": privileges.seccomp, "apparmor": privileges.apparmor, "label": privileges.selinux_label}
     options = [f"{name}={value}" for name, value in values.items() if value]
     if privileges.HasField("allow_new_privileges") and not privileges.allow_new_privileges:
@@ -117,7 +125,8 @@ def _security_options(task: Task) -> list[str]:
 
 def short_spelling(task: Task, mount: Mount) -> str:
     """Returns a mount as the client wrote it in ``Binds`` or ``Volumes``, or "" if it did not or it says otherwise."""
-    text, plain = task.spec.standalone.spellings.get(mount.target, ""), copy.deepcopy(mount)
+    text = task.spec.standalone.spellings.get(mount.target, "")
+    plain = copy.deepcopy(mount)
     if mount.volume.HasField("driver"):  # the manager copies it from the volume
         plain.volume.ClearField("driver")
     with suppress(ValueError):
@@ -132,22 +141,27 @@ def is_short_tmpfs(task: Task, mount: Mount) -> bool:
 
 
 def _mount_settings(task: Task) -> Json:
-    binds, tmpfs, mounts = [], {}, []
+    binds = []
+    tmpfs = {}
+    mounts = []
     for mount in map(copy.deepcopy, task.spec.container.mounts):
         if is_short_tmpfs(task, mount):
             tmpfs[mount.target] = ",".join(mount.tmpfs.options)
-        elif not (text := short_spelling(task, mount)):
-            if mount.volume.HasField("driver") and task.spec.standalone.spellings.get(mount.target) == "":
+        elif text := short_spelling(task, mount):
+            if mount.source:  # the others are in ``Config.Volumes``
+                binds.append(text)
+        else:
+            client_named_no_driver = task.spec.standalone.spellings.get(mount.target) == ""
+            if mount.volume.HasField("driver") and client_named_no_driver:
                 mount.volume.ClearField("driver")
             redact(mount.volume.driver.options)
             mounts.append(write_fields(MOUNT, mount))
-        elif mount.source:  # the others are in ``Config.Volumes``
-            binds.append(text)
     return {"Binds": binds or None, **omit_empty({"Tmpfs": tmpfs, "Mounts": mounts})}
 
 
 def _resources(task: Task) -> Json:
-    spec, limits = task.spec.container, task.spec.resources.limits
+    spec = task.spec.container
+    limits = task.spec.resources.limits
     devices = [
         {"PathOnHost": each.host_path, "PathInContainer": each.container_path, "CgroupPermissions": each.permissions}
         for each in spec.devices
@@ -201,16 +215,19 @@ def port_bindings(task: Task) -> Json:
 
 def requested_ports(task: Task) -> Json:
     """Returns ``HostConfig.PortBindings``: what the client asked for, without the numbers that were chosen."""
-    return _by_container_port(
-        (port, port.host_ip, f"{port.range_first}-{port.range_last}" if port.range_last else port.published_port)
-        for port in task.endpoint.spec.ports
-        if port.mode == PUBLISH_MODE_HOST and not (task.spec.standalone.publish_all and port.name == EXPOSED_PORT_NAME)
-    )
+    bindings = []
+    for port in task.endpoint.spec.ports:
+        is_from_publish_all = task.spec.standalone.publish_all and port.name == EXPOSED_PORT_NAME
+        if port.mode == PUBLISH_MODE_HOST and not is_from_publish_all:
+            number = f"{port.range_first}-{port.range_last}" if port.range_last else port.published_port
+            bindings.append((port, port.host_ip, number))
+    return _by_container_port(bindings)
 
 
 def mount_point(task: Task, mount: Mount, volume_directory: str) -> Json:
     """Returns the entry of ``Mounts`` for a mount whose volume has its name."""
-    kind, options = enum_word(MountType, mount.type), short_spelling(task, mount).split(":")[2:]
+    kind = enum_word(MountType, mount.type)
+    options = short_spelling(task, mount).split(":")[2:]
     point = {
         "Type": kind,
         "Source": mount.source,
@@ -220,7 +237,7 @@ def mount_point(task: Task, mount: Mount, volume_directory: str) -> Json:
         "Propagation": (mount.bind.propagation or "rprivate") if kind == "bind" else "",
     }
     if kind == "volume":
-        path = volume_directory and f"{volume_directory}/{mount.source}/_data"
+        path = f"{volume_directory}/{mount.source}/_data" if volume_directory else ""
         point |= {"Name": mount.source, "Source": path, "Driver": mount.volume.driver.name or "local"}
     return point
 
@@ -237,10 +254,13 @@ def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str
     Clients use ``Gateway`` to reach the host and its published ports, so it is the node's address if that is IPv4.
     """
     assigned = {item.network_id: item.addresses for item in task.networks}
-    attachments = {key: NetworkAttachmentConfig(target=key) for key in assigned if not is_standalone(task)}
+    attachments = {}
+    if not is_standalone(task):
+        attachments = {key: NetworkAttachmentConfig(target=key) for key in assigned}
     attachments |= {item.target: item for item in task.spec.networks}
     if local := LOCAL_NETWORKS.get(task.spec.container.namespaces.network):
-        attachments, networks = {local.id: NetworkAttachmentConfig()}, {local.id: local}
+        attachments = {local.id: NetworkAttachmentConfig()}
+        networks = {local.id: local}
     endpoints = {}
     for key, attachment in attachments.items():
         network = _network(networks, key)
@@ -249,6 +269,7 @@ def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str
         ipv6, ipv6_prefix, ipv6_gateway = _address(network, (each for each in addresses if ":" in each))
         static = omit_empty({"IPv4Address": attachment.ipv4_address, "IPv6Address": attachment.ipv6_address})
         own_names = (short_id(container_id(task)), hostname) if is_standalone(task) else ()
+        reaches_node = gateway and "." in node_address and not network.spec.internal
         endpoints[network.spec.annotations.name] = {
             "IPAMConfig": (static or None) if is_standalone(task) else {"IPv4Address": ipv4},
             "Links": None,
@@ -257,7 +278,7 @@ def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str
             "MacAddress": "",
             "NetworkID": network.id,
             "EndpointID": task.id if is_running(task) else "",
-            "Gateway": node_address if gateway and "." in node_address and not network.spec.internal else gateway,
+            "Gateway": node_address if reaches_node else gateway,
             "IPAddress": ipv4,
             "IPPrefixLen": ipv4_prefix,
             "IPv6Gateway": ipv6_gateway,

@@ -41,7 +41,8 @@ def image_summary_document(image: ImageSummary, version: tuple[int, int], *, sha
 
 def image_document(found: ImageInspectResult, version: tuple[int, int]) -> Json:
     """Returns an image as ``docker image inspect`` shows it."""
-    image, config = found.image, json.loads(found.config_json)
+    image = found.image
+    config = json.loads(found.config_json)
     return {
         **_common_fields(image, version),
         "Parent": config.get("parent", ""),

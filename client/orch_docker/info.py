@@ -44,7 +44,8 @@ def info_document(node: NodeInfoResponse) -> Json:
         "Error": node.error,
         "RemoteManagers": [{"NodeID": "", "Addr": address} for address in node.manager_addresses] or None,
     }
-    host, engine = node.host, node.host.description.engine
+    host = node.host
+    engine = node.host.description.engine
     description = description_document(host.description)
     release: dict[str, str] = {}
     with suppress(OSError):

@@ -1,4 +1,8 @@
-"""A three-way merge of specs that preserves the fields that were not visible to the client."""
+"""A three-way merge of specs that preserves the fields that were not visible to the client.
+
+Docker's clients update a service by sending its whole spec, in a format that lacks many of orch's fields. Storing that
+would erase them. So the request is compared with what the client could have read, and only the difference is applied.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +37,15 @@ def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
         name = field.name
         target, old, new = getattr(stored, name), getattr(seen, name), getattr(sent, name)
         is_removed = field.has_presence and seen.HasField(name) and not sent.HasField(name)
+        is_added = field.has_presence and sent.HasField(name) and not seen.HasField(name)
         if isinstance(target, Message):
             if old != new:
                 apply_changes(target, old, new)
-                if is_removed and not target.ByteSize():
+                if is_removed and not target.ByteSize():  # otherwise it has fields that the client cannot see
                     stored.ClearField(name)
         elif is_removed:
             stored.ClearField(name)
-        elif old == new and not (field.has_presence and sent.HasField(name) and not seen.HasField(name)):
+        elif old == new and not is_added:  # an optional field that is set to 0 reads like an absent one
             continue
         elif isinstance(target, MutableMapping):
             target.clear()
@@ -59,10 +64,11 @@ def _merged_items(stored: Any, seen: Any, sent: Any, identities: list[tuple[str,
     unpaired = list(sent)
     for names in ((), *identities):
         candidates: dict[object, list[int]] = {}
-        for index in reversed(range(len(seen))):
+        for index in reversed(range(len(seen))):  # so that pop() takes the earliest
             if index not in merged:
                 candidates.setdefault(_key(seen[index], names), []).append(index)
-        items, unpaired = unpaired, []
+        items = unpaired
+        unpaired = []
         for item in items:
             if indexes := candidates.get(_key(item, names)):
                 index = indexes.pop()
@@ -74,4 +80,6 @@ def _merged_items(stored: Any, seen: Any, sent: Any, identities: list[tuple[str,
 
 
 def _key(item: Message, names: tuple[str, ...]) -> object:
-    return tuple(getattr(item, name) for name in names) or item.SerializeToString(deterministic=True)
+    if not names:
+        return item.SerializeToString(deterministic=True)
+    return tuple(getattr(item, name) for name in names)

@@ -115,9 +115,14 @@ def swarm_network_document(network: Network) -> Json:
 
 def _options(network: Network) -> dict[str, str]:
     spec = network.spec
-    numbers = omit_empty({MTU_OPTION: spec.mtu, _VNI_OPTION: spec.driver in {"", "overlay"} and network.vni})
-    options = {**spec.driver_options, **{name: str(value) for name, value in numbers.items()}}
-    return {**options, ENCRYPTED_OPTION: ""} if spec.encrypted else options
+    options = dict(spec.driver_options)
+    if spec.mtu:
+        options[MTU_OPTION] = str(spec.mtu)
+    if network.vni and spec.driver in {"", "overlay"}:
+        options[_VNI_OPTION] = str(network.vni)
+    if spec.encrypted:
+        options[ENCRYPTED_OPTION] = ""
+    return options
 
 
 def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:

@@ -23,7 +23,7 @@ _ROLES: Final = {"worker": NodeRole.NODE_ROLE_WORKER, "manager": NodeRole.NODE_R
 
 def engine_version(version: str) -> str:
     """Returns a version of orch for clients that compare it with Docker's releases. API 1.45 belongs to Docker 26."""
-    return version and f"26.1.0+orch.{version}"
+    return f"26.1.0+orch.{version}" if version else ""
 
 
 def node_document(node: Node, tls_info: Json | None = None) -> Json:
@@ -54,7 +54,8 @@ def node_document(node: Node, tls_info: Json | None = None) -> Json:
 
 def description_document(description: NodeDescription) -> Json:
     """Returns a node's ``Description``, which names the architecture as uname does."""
-    platform, resources = description.platform, description.resources
+    platform = description.platform
+    resources = description.resources
     generic = [
         {"NamedResourceSpec": {"Kind": item.kind, "Value": item.named}}
         if item.HasField("named")

@@ -29,7 +29,8 @@ def _read_image(body: Document, container: ContainerSpec) -> None:
     container.image = body.text("Image").removesuffix(f"@{NO_MANIFEST_DIGEST}")
     name, _, digest = container.image.partition("@")
     if digest and ":" in name.rpartition("/")[2]:
-        container.image, container.image_digest = name, f"{name.rpartition(':')[0]}@{digest}"
+        container.image = name
+        container.image_digest = f"{name.rpartition(':')[0]}@{digest}"
 
 
 def _command(key: str, name: str) -> JsonField:
@@ -72,7 +73,8 @@ def _write_privileges(container: ContainerSpec) -> Json:
 
 
 def _read_privileges(parent: Document, container: ContainerSpec) -> None:
-    body, privileges = parent.child("Privileges"), container.privileges
+    body = parent.child("Privileges")
+    privileges = container.privileges
     if any(body.child("CredentialSpec").raw.values()):
         raise body.error("CredentialSpec", "it is for Windows containers: remove it")
     privileges.allow_new_privileges = not body.flag("NoNewPrivileges")

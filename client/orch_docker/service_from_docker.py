@@ -58,7 +58,8 @@ def read_service_spec(
     if _is_sharer_from_file(stored, sent, network_ids):
         del sent.task.networks[:]
         sent.mode.CopyFrom(seen.mode)
-        name, partner = stored.annotations.name, partner_of(stored.task)
+        name = stored.annotations.name
+        partner = partner_of(stored.task)
         warnings.append(f"service {name} stays in the pod of {partner}: only `orch deploy` can change network_mode")
     spec = copy.deepcopy(stored)
     apply_changes(spec, seen, sent)
@@ -76,8 +77,10 @@ def _lost_addresses(spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
     before, after = stored.endpoint.ports, spec.endpoint.ports
     limited = Counter(port.host_ip for port in before if not is_wildcard(port.host_ip))
     lost = limited - Counter(port.host_ip for port in after)
+    if not lost:
+        return
     for port in after:
-        if lost and not port.host_ip and port not in before:
+        if not port.host_ip and port not in before:
             yield (
                 f"the new port for {port.target_port} is published on all addresses, but the removed one was only on "
                 f"{', '.join(lost)}: to limit it, set its address in the stack file and run `orch deploy`"
@@ -137,7 +140,8 @@ def _update_pin(task: TaskSpec, seen: TaskSpec, sent: TaskSpec) -> None:
     old, new = seen.container, sent.container
     is_forced = seen.force_update != sent.force_update and "@" not in task.container.image_digest
     if is_forced or (old.image, old.image_digest) != (new.image, new.image_digest):
-        task.container.image, task.container.image_digest = new.image, new.image_digest
+        task.container.image = new.image
+        task.container.image_digest = new.image_digest
         if task.placement.image_architecture:
             task.placement.image_architecture = ""
 
@@ -147,6 +151,12 @@ def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:
     spec.annotations.name = body.text("Name")
     spec.annotations.labels.update(body.mapping("Labels"))
     read_fields(SERVICE, body, spec)
+    _resolve_networks(body, spec, network_ids)
+    return spec
+
+
+def _resolve_networks(body: Document, spec: ServiceSpec, network_ids: Mapping[str, str]) -> None:
+    """Replaces names with IDs. Docker attaches a service to ``host`` or ``none``, which orch stores as a mode."""
     attachments = spec.task.networks
     if not attachments:  # before API 1.44, they could also be next to the task template
         read_fields(tuple(field for field in TASK if field.key == "Networks"), body, spec.task)
@@ -161,7 +171,6 @@ def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:
                 raise body.error("Networks", f"the network {name} cannot be combined with others")
             spec.task.container.namespaces.network = name
             del attachments[:]
-    return spec
 
 
 def _drop_log_settings(task: TaskSpec) -> Iterator[str]:

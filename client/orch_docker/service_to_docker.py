@@ -52,12 +52,13 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
         "Spec": write_fields(ENDPOINT, service.spec.endpoint),
         **omit_empty({"Ports": PORTS.write(service.endpoint), "VirtualIPs": addresses}),
     }
-    if (status := service.update_status).state:
+    status = service.update_status
+    if status.state:
         document["UpdateStatus"] = omit_empty(
             {
                 "State": enum_word(UpdateState, status.state),
                 "StartedAt": timestamp_ms(status.started_at_unix_ms),
-                "CompletedAt": status.completed_at_unix_ms and timestamp_ms(status.completed_at_unix_ms),
+                "CompletedAt": timestamp_ms(status.completed_at_unix_ms) if status.completed_at_unix_ms else None,
                 "Message": service.wait.message or status.message,
             }
         )
@@ -98,14 +99,16 @@ def _predefined_network(task: TaskSpec) -> Json:
 def with_defaults(original: ServiceSpec) -> ServiceSpec:
     """Returns a copy of a spec with the policies that apply where it has none."""
     spec = copy.deepcopy(original)
-    container, restart = spec.task.container, spec.task.restart
+    container = spec.task.container
+    restart = spec.task.restart
     if not container.HasField("stop_grace_ms"):
         container.stop_grace_ms = defaults.STOP_GRACE_MS
     restart.condition = restart.condition or RESTART_CONDITION_ANY
     if not restart.HasField("delay_ms"):
         restart.delay_ms = defaults.RESTART_DELAY_MS
-    for config in () if spec.mode.WhichOneof("mode") in JOB_MODES else (spec.update, spec.rollback):
-        config.monitor_ms = monitor_ms(config) or 1  # Docker would read 0 as its default
+    if spec.mode.WhichOneof("mode") not in JOB_MODES:
+        for config in (spec.update, spec.rollback):
+            config.monitor_ms = monitor_ms(config) or 1  # Docker would read 0 as its default
     return spec
 
 
@@ -135,7 +138,7 @@ def task_document(task: Task, networks: Mapping[str, Network]) -> Json:
             if item.network_id in networks
         ],
         "GenericResources": [write_fields(GENERIC_RESOURCE, item) for item in task.assigned_resources],
-        "JobIteration": in_job and {"Index": task.job_iteration},
+        "JobIteration": {"Index": task.job_iteration} if in_job else None,
     }
     return {
         **object_header(task.id, task.meta),
@@ -156,7 +159,8 @@ def desired_state_name(task: Task) -> str:
 
 
 def _task_status(task: Task) -> Json:
-    status, container = task.status, task.status.container
+    status = task.status
+    container = task.status.container
     ports = [write_fields(PORT_STATUS, port) for port in status.ports if port.mode == PUBLISH_MODE_HOST]
     document: Json = {
         "Timestamp": timestamp_ms(status.timestamp_unix_ms),
@@ -166,8 +170,10 @@ def _task_status(task: Task) -> Json:
     }
     # Clients print only this field, so it also says why a task cannot be placed.
     is_stuck = status.state < TASK_STATE_PENDING or status.HasField("unschedulable")
-    if error := status.error or (status.notice if is_stuck else ""):
-        document["Err"] = error
+    if status.error:
+        document["Err"] = status.error
+    elif is_stuck and status.notice:
+        document["Err"] = status.notice
     if status.HasField("container"):
         document["ContainerStatus"] = {
             "ContainerID": container_id(task),
@@ -182,7 +188,8 @@ def _state_name(state: TaskState.ValueType) -> str:
 
 
 def _with_prefix_length(address: str, network: Network | None) -> str:
-    for pool in network.ipam.pools if network else ():
+    pools = network.ipam.pools if network else ()
+    for pool in pools:
         if (":" in pool.subnet) == (":" in address):
             return f"{address}/{pool.subnet.partition('/')[2]}"
     return f"{address}/{128 if ':' in address else 32}"

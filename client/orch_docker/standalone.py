@@ -18,7 +18,7 @@ from orch_model.volumes.anonymous import mount_path
 from orch_model.volumes.short_syntax import parse_volume
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_proto.specs_pb2 import ServiceSpec, StandaloneConfig, TaskSpec
 from orch_support.units import parse_size_bytes
 
 #: The grace period that stands for "no limit".
@@ -110,23 +110,22 @@ def read_standalone_spec(
             raise host.error(key, f"it is not supported: {advice}")
     spec, warnings = read_service_spec(Document({"Name": name, "TaskTemplate": _task_template(body, host)}))
     warnings += ignored_warnings(host)
-    task, container = spec.task, spec.task.container
+    task = spec.task
+    container = spec.task.container
     spec.standalone_state = types.TASK_STATE_READY
-    task.standalone.auto_remove, task.standalone.publish_all = host.flag("AutoRemove"), host.flag("PublishAllPorts")
-    task.standalone.volumes_from.extend(host.texts("VolumesFrom"))
-    task.standalone.exposed_ports.extend(sorted(map(port_key, _keys(body.child("ExposedPorts")))))
-    fields.read_fields(ATTACH_FIELDS, body, task.standalone)
-    match host.raw.get("ConsoleSize"):
-        case [int(rows), int(columns)]:
-            task.standalone.rows, task.standalone.columns = rows % 2**16, columns % 2**16
-    task.placement.constraints.extend([node_pin(node_id)] if node_id else [])
+    _read_standalone_config(body, host, task.standalone)
+    if node_id:
+        task.placement.constraints.append(node_pin(node_id))
+    task.placement.SetInParent()
     container.storage_size_bytes = _storage_size_bytes(host)
     read_changeable(host, task)
     fields.read_fields(_HOST_FIELDS, host, container)
     read_device_requests(host, container)
-    container.image, container.domainname = body.text("Image"), body.text("Domainname")
+    container.image = body.text("Image")
+    container.domainname = body.text("Domainname")
     container.env[:] = {entry.partition("=")[0]: entry for entry in body.texts("Env")}.values()  # in the client's order
-    container.entrypoint_set |= body.raw.get("Entrypoint") == [] and container.args_set
+    if body.raw.get("Entrypoint") == [] and container.args_set:
+        container.entrypoint_set = True  # unlike null, an empty list clears the image's entrypoint
     container.stop_delay_ms = 0  # no load balancer needs to be drained
     if "StopTimeout" in body:
         grace_ms = body.integer("StopTimeout", -(2**31), 2**31) * 1000
@@ -140,6 +139,17 @@ def read_standalone_spec(
     spec.endpoint.ports.extend(_ports(host.child("PortBindings")))
     _read_networks(body, host, spec)
     return spec, warnings
+
+
+def _read_standalone_config(body: Document, host: Document, config: StandaloneConfig) -> None:
+    config.auto_remove = host.flag("AutoRemove")
+    config.publish_all = host.flag("PublishAllPorts")
+    config.volumes_from.extend(host.texts("VolumesFrom"))
+    config.exposed_ports.extend(sorted(map(port_key, _keys(body.child("ExposedPorts")))))
+    fields.read_fields(ATTACH_FIELDS, body, config)
+    match host.raw.get("ConsoleSize"):
+        case [int(rows), int(columns)]:
+            config.rows, config.columns = rows % 2**16, columns % 2**16
 
 
 def _storage_size_bytes(host: Document) -> int:
@@ -164,7 +174,9 @@ def read_changeable(host: Document, task: TaskSpec) -> None:
     if host.integer("NanoCpus"):
         task.resources.limits.ClearField("cpu_quota_us")  # it would take precedence
     fields.read_fields(_LIMITS, host, task.resources.limits)
-    if (pids := host.integer("PidsLimit", -1)) or ("PidsLimit" in host and task.resources.limits.pids):
+    pids = host.integer("PidsLimit", -1)
+    replaces_limit = "PidsLimit" in host and task.resources.limits.pids  # here, even 0 is a change: it lifts the limit
+    if pids or replaces_limit:
         task.resources.limits.pids = max(pids, 0)
     if reserved_bytes := host.integer("MemoryReservation"):
         task.resources.reservations.memory_bytes = reserved_bytes
@@ -172,7 +184,8 @@ def read_changeable(host: Document, task: TaskSpec) -> None:
     if name := restart.text("Name"):
         if name not in _RESTART_CONDITIONS:
             raise restart.error("Name", f"use one of {', '.join(_RESTART_CONDITIONS)}")
-        task.restart.condition, task.standalone.always = _RESTART_CONDITIONS[name], name == "always"
+        task.restart.condition = _RESTART_CONDITIONS[name]
+        task.standalone.always = name == "always"
         task.restart.max_attempts = restart.integer("MaximumRetryCount")
         if task.restart.max_attempts and task.restart.condition == types.RESTART_CONDITION_ANY:
             raise restart.error("MaximumRetryCount", "it needs the policy on-failure")
@@ -207,7 +220,8 @@ def restart_policy_document(spec: TaskSpec) -> Json:
 def _task_template(body: Document, host: Document) -> Json:
     """Rearranges the fields that services also have."""
     log = host.child("LogConfig")
-    if (driver := log.text("Type")) not in ("", *LOG_DRIVERS, *_OTHER_LOG_DRIVERS):
+    driver = log.text("Type")
+    if driver not in ("", *LOG_DRIVERS, *_OTHER_LOG_DRIVERS):
         raise host.error("LogConfig", f"there is no log driver {driver!r}: use one of {', '.join(LOG_DRIVERS)}")
     container = {
         **{key: body.text(key) for key in ("Image", "Hostname", "User", "StopSignal")},
@@ -256,15 +270,18 @@ def short_mount(text: str) -> types.Mount:
         raise ValueError(f"the option {volume.unknown[0]} is unknown")
     mount = types.Mount(source=volume.source, target=volume.target, read_only=volume.read_only)
     if volume.source.startswith("/"):
-        mount.type, mount.bind.propagation = types.MOUNT_TYPE_BIND, volume.propagation
+        mount.type = types.MOUNT_TYPE_BIND
+        mount.bind.propagation = volume.propagation
         mount.bind.create_host_path = True
     else:
-        mount.type, mount.volume.no_copy = types.MOUNT_TYPE_VOLUME, volume.no_copy
+        mount.type = types.MOUNT_TYPE_VOLUME
+        mount.volume.no_copy = volume.no_copy
     return mount
 
 
 def _read_mounts(body: Document, host: Document, task: TaskSpec, inherited: Iterable[types.Mount]) -> None:
-    mounts, spellings = task.container.mounts, task.standalone.spellings
+    mounts = task.container.mounts
+    spellings = task.standalone.spellings
     try:
         binds = [(short_mount(text), text) for text in host.texts("Binds")]
         volumes = [(short_mount(text), text) for text in _keys(body.child("Volumes"))]
@@ -273,13 +290,16 @@ def _read_mounts(body: Document, host: Document, task: TaskSpec, inherited: Iter
     for target, options in host.mapping("Tmpfs").items():
         tmpfs = types.TmpfsOptions(options=filter(None, options.split(",")))
         binds.append((types.Mount(type=types.MOUNT_TYPE_TMPFS, target=target, tmpfs=tmpfs), target))
+    # An empty spelling marks a mount in the long syntax that names no driver, and so gets that of its volume.
     spellings.update({mount.target: "" for mount in mounts if mount.source and not mount.volume.HasField("driver")})
     mounts.extend(mount for mount, _ in binds)
     spellings.update({mount.target: text for mount, text in binds})
     taken = {mount_path(mount.target) for mount in mounts}
     # These give way to other mounts. Clients repeat the targets of binds, and the image's, as volumes.
-    for mount, text in (*((mount, "") for mount in inherited), *volumes):
-        if (path := mount_path(mount.target)) not in taken:
+    optional = [(mount, "") for mount in inherited] + volumes
+    for mount, text in optional:
+        path = mount_path(mount.target)
+        if path not in taken:
             taken.add(path)
             mount.target = mount.target if mount.target.startswith("/") else path
             mounts.append(mount)
@@ -288,6 +308,7 @@ def _read_mounts(body: Document, host: Document, task: TaskSpec, inherited: Iter
 
 
 def _keys(document: Document) -> list[str]:
+    """Returns the keys without lone surrogates, which protobuf rejects."""
     return [key.encode(errors="replace").decode() for key in document.raw]
 
 
@@ -330,12 +351,16 @@ def publish_exposed_ports(spec: ServiceSpec, image_ports: Iterable[str] = ()) ->
     """Adds the ports that ``-P`` publishes, given those that the image exposes. Returns whether any were missing."""
     if not spec.task.standalone.publish_all or spec.task.container.namespaces.network:
         return False
-    ports = {(port.target_port, port.protocol): port for port in spec.endpoint.ports}
+    published = {(port.target_port, port.protocol) for port in spec.endpoint.ports}
     count = len(spec.endpoint.ports)
-    for target in filter(None, map(_PORT.fullmatch, sorted({*spec.task.standalone.exposed_ports, *image_ports}))):
+    for exposed in sorted({*spec.task.standalone.exposed_ports, *image_ports}):
+        target = _PORT.fullmatch(exposed)
+        if target is None:
+            continue
         port = _host_port(target)
         port.name = EXPOSED_PORT_NAME
-        if ports.setdefault((port.target_port, port.protocol), port) is port:
+        if (port.target_port, port.protocol) not in published:
+            published.add((port.target_port, port.protocol))
             spec.endpoint.ports.append(port)
     return len(spec.endpoint.ports) > count
 
@@ -348,7 +373,8 @@ def _host_port(target: re.Match[str]) -> types.PortConfig:
 def _ports(bindings: Document) -> Iterator[types.PortConfig]:
     for key in _keys(bindings):
         for binding in bindings.children(key):
-            target, published = _PORT.fullmatch(key), _HOST_PORTS.fullmatch(binding.text("HostPort") or "0")
+            target = _PORT.fullmatch(key)
+            published = _HOST_PORTS.fullmatch(binding.text("HostPort") or "0")
             if target is None or published is None:
                 raise bindings.error(key, "expected one container port, and a host port or a range such as 8000-8010")
             port = _host_port(target)
@@ -373,5 +399,6 @@ def _read_networks(body: Document, host: Document, spec: ServiceSpec) -> None:
             raise host.error("NetworkMode", f"the network {mode} cannot be combined with others")
         spec.task.container.namespaces.network = mode
         return
-    names = [mode, *others] if mode in endpoints.raw or not others else others  # as in Docker
+    # As in Docker, endpoints that do not include the network of the mode take its place.
+    names = others if others and mode not in endpoints.raw else [mode, *others]
     spec.task.networks.extend(read_attachment(name, endpoints.child(name)) for name in names)

@@ -1,4 +1,8 @@
-"""Adds the table's flags to a parser, and applies them to a service spec."""
+"""Adds the table's flags to a parser, and applies them to a service spec.
+
+The flags must mean what Docker's do. So they edit the service in Docker's format, and the result is read like a request
+from Docker's client, which keeps all that the format cannot express. The flags that Docker lacks are applied last.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,8 @@ def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[Se
     """Yields a command's flags. Removals come first, so that one update can replace an item."""
     for flag in table:
         if command == "update" and flag.type.collection and not flag.commands:
-            name, removal = flag.names.split()[-1], flag.type._replace(metavar=flag.type.removal_metavar)
+            name = flag.long_name
+            removal = flag.type._replace(metavar=flag.type.removal_metavar)
             yield flag._replace(names=f"{name}-rm", type=removal, help=f"remove {flag.help}")
             yield flag._replace(names=f"{name}-add", help=f"add or replace {flag.help}")
         elif not flag.commands or command in flag.commands:
@@ -48,9 +53,10 @@ def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
         "--mode", choices=("replicated", "global", "replicated-job", "global-job"), default="replicated"
     )
     parser.add_argument("image", metavar="IMAGE")
-    parser.add_argument(
+    words = parser.add_argument(
         "command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the program and its arguments"
-    ).required = False
+    )
+    words.required = False
 
 
 def given_flags(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -66,15 +72,13 @@ def build_spec(
     Raises:
         UsageError: a value is invalid, or flags conflict.
     """
-    command, given = "create" if stored is None else "update", given_flags(arguments)
-    names = {network.id: network.spec.annotations.name for network in (*networks, *LOCAL_NETWORKS.values())}
+    command = "create" if stored is None else "update"
+    given = given_flags(arguments)
     document = _initial_document(arguments, stored)
-    for attachment in document["TaskTemplate"].get("Networks", []):
-        attachment["Target"] = names.get(attachment["Target"], attachment["Target"])
-    for name in given.keys() & {"--network-add", "--network-rm"}:
-        given[name] = [_network_name(text, names) for text in given[name]]
+    _use_network_names(document, given, networks)
     variables = _take_secret_variables(given, stored.task.container if stored else ContainerSpec())
-    _clear_overridden(document, given, no_healthcheck=arguments.no_healthcheck)
+    _reconcile_capabilities(document, given)
+    _reconcile_healthcheck(document, given, no_healthcheck=arguments.no_healthcheck)
     flags = [flag for flag in _flags_of(command) if flag.names in given]
     warnings = [warning for flag in flags for warning in _apply(document, flag, given[flag.names])]
     if "--max-concurrent" in given and "ReplicatedJob" not in document["Mode"]:
@@ -86,15 +90,16 @@ def build_spec(
         suspects = [flag for flag in flags if flag.path in error.path]
         culprit = suspects[-1].long_name if suspects else "service"
         raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
-    for flag in (flag for flag in _flags_of(command, EXTENSION_FLAGS) if flag.names in given):
-        warnings += apply_extension_flag(spec, flag, given)
+    for flag in _flags_of(command, EXTENSION_FLAGS):
+        if flag.names in given:
+            warnings += apply_extension_flag(spec, flag, given)
     if variables is not None:
         warnings += remove_label(spec, SETTINGS["secret_environment"], "--secret")
         spec.task.container.ClearField("secret_env")
         spec.task.container.secret_env.extend(variables)
     if "--domainname" in given:  # Docker's format has no such field
         spec.task.container.domainname = given["--domainname"]
-    if "@" not in given.get("--image", "@"):
+    if "--image" in given and "@" not in given["--image"]:
         spec.task.container.image_digest = ""  # the tag may have moved
     return spec, [*warnings, *ignored, *_set_swap(spec, document["TaskTemplate"].get("Resources", {}))]
 
@@ -107,6 +112,15 @@ def _take_secret_variables(given: dict[str, Any], stored: ContainerSpec) -> list
         if files:
             given[name] = files
     return None if edited == stored else list(edited.secret_env)
+
+
+def _use_network_names(document: JsonObject, given: dict[str, Any], networks: Sequence[Network]) -> None:
+    """Replaces IDs with names in the service and the flags, so that a flag finds an attachment by either."""
+    names = {network.id: network.spec.annotations.name for network in (*networks, *LOCAL_NETWORKS.values())}
+    for attachment in document["TaskTemplate"].get("Networks", []):
+        attachment["Target"] = names.get(attachment["Target"], attachment["Target"])
+    for flag_name in given.keys() & {"--network-add", "--network-rm"}:
+        given[flag_name] = [_network_name(text, names) for text in given[flag_name]]
 
 
 def _network_name(text: str, names: Mapping[str, str]) -> str:
@@ -124,15 +138,24 @@ def _initial_document(arguments: argparse.Namespace, stored: ServiceSpec | None)
     return document
 
 
-def _clear_overridden(document: JsonObject, given: dict[str, Any], *, no_healthcheck: bool) -> None:
-    """Removes the capabilities and health check settings that contradict the flags."""
-    container, health = locate(document, f"{CONTAINER}.Healthcheck")
-    keys = ("CapabilityAdd", "CapabilityDrop")
-    for name, (own, opposite) in (("--cap-add", keys), ("--cap-drop", keys[::-1])):
-        if requested := {*map(capability, given.get(name, []))}:
+def _reconcile_capabilities(document: JsonObject, given: dict[str, Any]) -> None:
+    """Takes a requested capability off the opposite list, and skips one that is on its own list in any spelling."""
+    container = document["TaskTemplate"]["ContainerSpec"]
+    for name, own, opposite in (
+        ("--cap-add", "CapabilityAdd", "CapabilityDrop"),
+        ("--cap-drop", "CapabilityDrop", "CapabilityAdd"),
+    ):
+        if requested := set(map(capability, given.get(name, []))):
             container[opposite] = [word for word in container.get(opposite, []) if capability(word) not in requested]
-            given[name] = sorted(requested - {*map(capability, container.get(own, []))})
-    if sum(given.get(f"--health-{kind}", "off") != "off" for kind in ("cmd", "http", "tcp")) > 1:
+            present = set(map(capability, container.get(own, [])))
+            given[name] = sorted(requested - present)
+
+
+def _reconcile_healthcheck(document: JsonObject, given: dict[str, Any], *, no_healthcheck: bool) -> None:
+    """Refuses flags that conflict, and disables the check or enables it again."""
+    container, health = locate(document, f"{CONTAINER}.Healthcheck")
+    kinds = [kind for kind in ("cmd", "http", "tcp") if given.get(f"--health-{kind}", "off") != "off"]
+    if len(kinds) > 1:
         raise UsageError("--health-cmd, --health-http and --health-tcp conflict", "a task has one check", "use one")
     if any(name.startswith("--health-") for name in given):
         if no_healthcheck:
@@ -145,8 +168,11 @@ def _clear_overridden(document: JsonObject, given: dict[str, Any], *, no_healthc
 
 def _apply(document: JsonObject, flag: ServiceFlag, given: Any) -> Iterator[str]:
     """Applies a flag, and yields a warning for each removal that matches nothing."""
-    (parent, key), name, collection = locate(document, flag.path), flag.names.split()[-1], flag.type.collection
-    for text in given if collection else [given]:
+    parent, key = locate(document, flag.path)
+    name = flag.long_name
+    collection = flag.type.collection
+    texts = given if collection else [given]
+    for text in texts:
         try:
             if collection is None:
                 parent[key] = flag.type.parse(text)
@@ -167,9 +193,13 @@ def _without(items: Any, flag: ServiceFlag, text: str) -> Any:
         return {key: value for key, value in items.items() if text not in (key, f"{key}={value}")}
     if flag.type.selects:
         return [item for item in items if not flag.type.selects(text, item)]
-    parsed = flag.type.parse(text) if "=" in text else []
-    named = parsed if isinstance(parsed, list) else [parsed]
+    named = _as_list(flag.type.parse(text)) if "=" in text else []
     return [item for item in items if flag.type.identity(item) != text and item not in named]
+
+
+def _as_list(parsed: Any) -> list[Any]:
+    """One value can stand for several items, as a range of ports does."""
+    return parsed if isinstance(parsed, list) else [parsed]
 
 
 def _add(items: Any, flag: ServiceFlag, value: Any) -> None:
@@ -177,8 +207,9 @@ def _add(items: Any, flag: ServiceFlag, value: Any) -> None:
         items.update(value)
         return
     identities = list(map(flag.type.identity, items))
-    for item in value if isinstance(value, list) else [value]:
-        if (identity := flag.type.identity(item)) in identities:
+    for item in _as_list(value):
+        identity = flag.type.identity(item)
+        if identity in identities:
             items[identities.index(identity)] = item
         else:
             items.append(item)
@@ -189,7 +220,7 @@ def _move_replicas(mode: JsonObject, *, is_new: bool) -> None:
     job = mode.get("ReplicatedJob")
     if job is not None:
         if is_new:
-            job.update(dict.fromkeys(("TotalCompletions", "MaxConcurrent"), 1 if replicas is None else replicas))
+            job["TotalCompletions"] = job["MaxConcurrent"] = 1 if replicas is None else replicas
         elif replicas is not None:
             job["TotalCompletions"] = replicas
     elif replicas is not None:

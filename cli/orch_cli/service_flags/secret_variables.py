@@ -26,17 +26,21 @@ def remove_variables(container: ContainerSpec, texts: Iterable[str]) -> list[str
     left = []
     for text in texts:
         named = _parse(text) or SecretVariable(secret_name=text)
-        kept = [
-            item
-            for item in container.secret_env
-            if named.secret_name not in (item.secret_name, item.secret_id) or named.variable not in ("", item.variable)
-        ]
-        if len(kept) == len(container.secret_env) and named.secret_name != text:
+        kept = [item for item in container.secret_env if not _selects(named, item)]
+        selects_nothing = len(kept) == len(container.secret_env)
+        is_bare_name = named.secret_name == text
+        if selects_nothing and not is_bare_name:
             raise UsageError(f"cannot remove {text}", "the service has no such variable", "see `orch service inspect`")
         is_file = any(text in (item.secret_name, item.secret_id) for item in container.secrets)
-        left += [text] if is_file or len(kept) == len(container.secret_env) else []
+        # A bare name removes the secret's files too. That step also warns about a name that selects nothing.
+        if is_file or selects_nothing:
+            left.append(text)
         _store(container, kept)
     return left
+
+
+def _selects(named: SecretVariable, item: SecretVariable) -> bool:
+    return named.secret_name in (item.secret_name, item.secret_id) and named.variable in ("", item.variable)
 
 
 def _store(container: ContainerSpec, items: list[SecretVariable]) -> None:
@@ -46,7 +50,10 @@ def _store(container: ContainerSpec, items: list[SecretVariable]) -> None:
 
 def _parse(text: str) -> SecretVariable | None:
     """Returns None for a file. As in Podman, the first field needs no key."""
-    fields = {key or "source": value for key, _, value in (field.rpartition("=") for field in text.split(","))}
+    fields = {}
+    for field in text.split(","):
+        key, _, value = field.rpartition("=")
+        fields[key or "source"] = value
     if fields.pop("type", "") != "env":
         return None
     item = SecretVariable(

@@ -49,9 +49,9 @@ def _files(kind: str) -> FlagType:
         "NAME|source=NAME,target=PATH",
         partial(values.file_reference, kind),
         list,
-        lambda item: (item[f"{kind}Name"], item["File"]["Name"]),
-        partial(_selects_file, kind),
-        "NAME|ID",
+        identity=lambda item: (item[f"{kind}Name"], item["File"]["Name"]),
+        selects=partial(_selects_file, kind),
+        removal_metavar="NAME|ID",
     )
 
 
@@ -70,12 +70,19 @@ def _selects_mount(text: str, item: Any) -> bool:
 
 def _selects_port(text: str, item: Any) -> bool:
     """Compares what is named. The protocol is TCP by default, so ``80`` selects every pair with the target 80/tcp."""
-    return any(
-        _target_port(named) == _target_port(item)
-        and named.get("PublishedPort", 0) in (0, item.get("PublishedPort", 0))
-        and ("mode=" not in text.lower() or named["PublishMode"] == item["PublishMode"])
-        for named in values.ports(text)
-    )
+    for named in values.ports(text):
+        published_matches = named.get("PublishedPort", 0) in (0, item.get("PublishedPort", 0))
+        mode_matches = "mode=" not in text.lower() or named["PublishMode"] == item["PublishMode"]
+        if _target_port(named) == _target_port(item) and published_matches and mode_matches:
+            return True
+    return False
+
+
+def _selects_host(text: str, line: str) -> bool:
+    """A bare name selects its lines of /etc/hosts, whatever their address."""
+    if ":" in text or "=" in text:
+        return values.host(text) == line
+    return text == line.split()[1]
 
 
 def _unspaced(text: str) -> str:
@@ -100,18 +107,27 @@ _CAPABILITIES: Final = FlagType("CAPABILITY", values.capability, list)
 _ENV: Final = FlagType("NAME=VALUE", values.variable, list, lambda item: item.partition("=")[0])
 _ENV_FILE: Final = _ENV._replace(metavar="FILE", parse=values.env_file)
 _MOUNTS: Final = FlagType(
-    "type=TYPE,src=SOURCE,dst=PATH", values.mount, list, itemgetter("Target"), _selects_mount, "PATH"
+    "type=TYPE,src=SOURCE,dst=PATH",
+    values.mount,
+    list,
+    identity=itemgetter("Target"),
+    selects=_selects_mount,
+    removal_metavar="PATH",
 )
-_NETWORKS: Final = FlagType("NAME|name=NAME,alias=ALIAS", values.network, list, itemgetter("Target"), None, "NAME|ID")
+_NETWORKS: Final = FlagType(
+    "NAME|name=NAME,alias=ALIAS", values.network, list, identity=itemgetter("Target"), removal_metavar="NAME|ID"
+)
 _ULIMITS: Final = FlagType("NAME=SOFT:HARD", values.ulimit, list, itemgetter("Name"))
 _GENERIC: Final = FlagType("KIND=COUNT", values.generic_resource, list, lambda item: next(iter(item.values()))["Kind"])
-_RULES: Final = FlagType("RULE", str, list, _unspaced, lambda text, item: _unspaced(text) == _unspaced(item), "RULE")
-_HOSTS: Final = FlagType(
-    "NAME:ADDRESS",
-    values.host,
+_RULES: Final = FlagType(
+    "RULE",
+    str,
     list,
-    selects=lambda text, item: values.host(text) == item if {":", "="} & {*text} else text == item.split()[1],
+    identity=_unspaced,
+    selects=lambda text, item: _unspaced(text) == _unspaced(item),
+    removal_metavar="RULE",
 )
+_HOSTS: Final = FlagType("NAME:ADDRESS", values.host, list, selects=_selects_host)
 _SPREAD: Final = FlagType(
     "spread=LABEL",
     values.preference,
@@ -123,9 +139,9 @@ _PORTS: Final = FlagType(
     "PUBLISHED:TARGET|published=PORT,target=PORT,mode=MODE",
     values.ports,
     list,
-    lambda item: (_target_port(item), item.get("PublishedPort", 0)),
-    _selects_port,
-    "[PUBLISHED:]TARGET",
+    identity=lambda item: (_target_port(item), item.get("PublishedPort", 0)),
+    selects=_selects_port,
+    removal_metavar="[PUBLISHED:]TARGET",
 )
 
 CONTAINER: Final = "TaskTemplate.ContainerSpec"

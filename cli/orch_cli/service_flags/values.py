@@ -33,7 +33,7 @@ def locate(document: JsonObject, path: str) -> tuple[JsonObject, str]:
 
 
 def is_id_of(text: str, object_id: str) -> bool:
-    """Returns whether a text is an ID, or enough of its start that it is no misspelt name."""
+    """Returns whether a text is an ID, or enough of its start that it is not a misspelt name."""
     return text == object_id or (len(text) >= _MIN_ID_PREFIX and object_id.startswith(text))
 
 
@@ -73,7 +73,10 @@ def env_file(path: str) -> list[str]:
         raise ValueError(error.strerror) from error
     except EnvFileError as error:
         raise ValueError(f"line {error.line}: {error.what}") from error
-    return [entry for name, value in found.items() for entry in variable(name if value is None else f"{name}={value}")]
+    entries = []
+    for name, value in found.items():
+        entries += variable(name if value is None else f"{name}={value}")
+    return entries
 
 
 def capability(text: str) -> str:
@@ -99,9 +102,11 @@ def gpus(text: str) -> list[DeviceRequest]:
     name, _, ids = text.strip('"').partition("=")
     if name == "device" and ids:
         return parse_request("", ids=ids.split(","))
-    if text != ALL and not (text.isdecimal() and int(text) <= defaults.NODE_DEVICES):
+    if text == ALL:
+        return parse_request("", -1)
+    if not text.isdecimal() or int(text) > defaults.NODE_DEVICES:
         raise ValueError("expected all, a number of GPUs, or device=ID[,ID]")
-    count = -1 if text == ALL else int(text)
+    count = int(text)
     return parse_request("", count) if count else []
 
 
@@ -118,14 +123,14 @@ def preference(text: str) -> JsonObject:
 
 def ports(text: str) -> list[JsonObject]:
     """Parses ``8080:80/tcp``, also with ranges, or ``published=8080,target=80``."""
-    defaults = {"Protocol": "tcp", "PublishMode": "ingress"}
+    implied = {"Protocol": "tcp", "PublishMode": "ingress"}
     if "=" in text:
-        return [defaults | _long_syntax(text, _PORT, "target")]
+        return [implied | _long_syntax(text, _PORT, "target")]
     found = parse_ports(text)
     if any(port.host_ip for port in found):
         raise ValueError("only a stack file can publish on a single address")
     return [
-        {**defaults, "Protocol": port.protocol, "TargetPort": port.target, "PublishedPort": port.published}
+        {**implied, "Protocol": port.protocol, "TargetPort": port.target, "PublishedPort": port.published}
         for port in found
     ]
 
@@ -165,11 +170,14 @@ def _long_syntax(text: str, keys: _Keys, required: str) -> JsonObject:
         path, parse = known[name.lower()]
         if not equals and parse is not parse_boolean:
             raise ValueError(f"{name} needs a value")
-        (parent, key), value = locate(item, path), parse(given if equals else "true")
+        parent, key = locate(item, path)
+        value = parse(given if equals else "true")
         if isinstance(value, dict):
             parent.setdefault(key, {}).update(value)
+        elif isinstance(value, list):
+            parent.setdefault(key, []).extend(value)
         else:
-            parent[key] = parent.get(key, []) + value if isinstance(value, list) else value
+            parent[key] = value
     parent, key = locate(item, keys[required][0])
     if not parent.get(key):
         raise ValueError(f"{required.split(maxsplit=1)[0]} is required")

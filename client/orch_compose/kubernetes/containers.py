@@ -6,7 +6,16 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from orch_compose.kubernetes.translation import DATA_KEY, LARGEST_ID, Table, Translation, compact, seconds, take
+from orch_compose.kubernetes.translation import (
+    DATA_KEY,
+    LARGEST_ID,
+    Table,
+    Translation,
+    compact,
+    divide_up,
+    seconds,
+    take,
+)
 from orch_model.devices import GPU_DRIVERS
 from orch_model.services.container_settings import capability_name
 from orch_model.templates.placeholders import has_placeholder
@@ -25,19 +34,22 @@ _NUMERIC_USER: Final = re.compile(r"([0-9]+|root)(?::([0-9]+|root))?")
 
 def container_of(out: Translation, spec: ServiceSpec) -> Table:
     """Returns a container without its mounts and ports."""
-    name, container = spec.annotations.name, spec.task.container
-    command, args = _escaped(take(container, "entrypoint")), _escaped(take(container, "args"))
-    has_entrypoint, has_args = take(container, "entrypoint_set"), take(container, "args_set")
+    name = spec.annotations.name
+    container = spec.task.container
+    command = _escaped(take(container, "entrypoint"))
+    args = _escaped(take(container, "args"))
+    has_entrypoint = take(container, "entrypoint_set")
+    has_args = take(container, "args_set")
     if has_entrypoint and not command:
-        command, args = args, []
+        # Only a command replaces the image's entrypoint, so the arguments become one.
+        command = args
+        args = []
     if (has_entrypoint or has_args) and not (command or args):
         out.note(name, "an empty command or entrypoint cannot clear that of the image")
     return compact(
         name=out.name("service", name),
         image=take(container, "image"),
-        imagePullPolicy=_PULL_POLICIES[take(container, "pull_policy")]
-        if container.pull_policy in _PULL_POLICIES
-        else None,
+        imagePullPolicy=_pull_policy(container),
         command=command,
         args=args,
         workingDir=take(container, "working_dir"),
@@ -51,6 +63,12 @@ def container_of(out: Translation, spec: ServiceSpec) -> Table:
     )
 
 
+def _pull_policy(container: ContainerSpec) -> str | None:
+    if container.pull_policy not in _PULL_POLICIES:
+        return None
+    return _PULL_POLICIES[take(container, "pull_policy")]
+
+
 def _escaped(words: Iterable[str]) -> list[str]:
     """Kubernetes expands ``$(NAME)``, and reads ``$$`` as ``$``."""
     return [re.sub(r"\$(?=[$(])|(?<=\$)\$", "$$", word) for word in words]
@@ -58,7 +76,8 @@ def _escaped(words: Iterable[str]) -> list[str]:
 
 def _environment(out: Translation, name: str, container: ContainerSpec) -> list[Table]:
     variables: list[Table] = []
-    for variable, _, value in (entry.partition("=") for entry in _escaped(take(container, "env"))):
+    for entry in _escaped(take(container, "env")):
+        variable, _, value = entry.partition("=")
         variables.append({"name": variable, "value": value})
         if has_placeholder(value):
             out.note(name, f"the placeholders in environment.{variable} are not filled in")
@@ -70,7 +89,8 @@ def _environment(out: Translation, name: str, container: ContainerSpec) -> list[
 
 def _resources(task: TaskSpec) -> Table:
     def amounts(message: Any) -> Table:
-        millicores, size_bytes = -(-take(message, "nano_cpus") // 10**6), take(message, "memory_bytes")
+        millicores = divide_up(take(message, "nano_cpus"), 10**6)
+        size_bytes = take(message, "memory_bytes")
         return compact(cpu=f"{millicores}m" if millicores else None, memory=quantity(size_bytes))
 
     limits = amounts(task.resources.limits)
@@ -85,24 +105,32 @@ def _resources(task: TaskSpec) -> Table:
 
 def quantity(size_bytes: int) -> str:
     """Returns a size in Kubernetes's notation, or an empty string for 0."""
-    units = ((30, "Gi"), (20, "Mi"), (10, "Ki"), (0, ""))
-    return next(
-        (f"{size_bytes >> bits}{unit}" for bits, unit in units if size_bytes and not size_bytes % (1 << bits)), ""
-    )
+    if not size_bytes:
+        return ""
+    for unit, unit_bytes in (("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)):
+        if size_bytes % unit_bytes == 0:
+            return f"{size_bytes // unit_bytes}{unit}"
+    return str(size_bytes)
 
 
 def _security(container: ContainerSpec) -> Table:
-    privileges, ids = container.privileges, {}
+    privileges = container.privileges
+    ids = {}
     if match := _NUMERIC_USER.fullmatch(container.user):
         numbers = [int(text.replace("root", "0")) for text in match.groups() if text]
         if max(numbers) <= LARGEST_ID:
             take(container, "user")
             ids = dict(zip(("runAsUser", "runAsGroup"), numbers, strict=False))
-    added, dropped = (list(map(capability_name, take(container, field))) for field in ("cap_add", "cap_drop"))
-    privileged, may_escalate = take(privileges, "privileged"), take(privileges, "allow_new_privileges", default=True)
+    added = list(map(capability_name, take(container, "cap_add")))
+    dropped = list(map(capability_name, take(container, "cap_drop")))
+    privileged = take(privileges, "privileged")
+    may_escalate = take(privileges, "allow_new_privileges", default=True)
     if not may_escalate and (privileged or "SYS_ADMIN" in added):  # Kubernetes refuses this combination.
-        privileges.allow_new_privileges, may_escalate = False, True
-    is_unconfined = privileges.seccomp == "unconfined" and take(privileges, "seccomp")
+        privileges.allow_new_privileges = False  # put back, so that it is reported as left out
+        may_escalate = True
+    is_unconfined = privileges.seccomp == "unconfined"
+    if is_unconfined:
+        take(privileges, "seccomp")
     return compact(
         **ids,
         privileged=privileged or None,
@@ -119,8 +147,10 @@ def _lifecycle(container: ContainerSpec) -> Table:
     for key, own in (("postStart", container.post_start), ("preStop", container.pre_stop)):
         if own:
             hooks[key] = {"exec": {"command": take(own[0], "command")}}
-    if "preStop" not in hooks and (delay_ms := take(container, "stop_delay_ms")):
-        hooks["preStop"] = {"sleep": {"seconds": seconds(delay_ms)}}
+    if "preStop" not in hooks:
+        delay_ms = take(container, "stop_delay_ms")
+        if delay_ms:
+            hooks["preStop"] = {"sleep": {"seconds": seconds(delay_ms)}}
     return hooks
 
 
@@ -139,8 +169,9 @@ def _probes(health: HealthConfig) -> Table:
     action["timeoutSeconds"] = seconds(take(health, "timeout_ms") or defaults.HEALTH_TIMEOUT_MS)
     period_s = seconds(take(health, "interval_ms") or defaults.HEALTH_INTERVAL_MS)
     retries = take(health, "retries") or defaults.HEALTH_RETRIES
-    start_period_s = min(period_s, seconds(take(health, "start_interval_ms") or defaults.HEALTH_START_INTERVAL_MS))
-    attempts = -(-(seconds(take(health, "start_period_ms")) + retries * period_s) // start_period_s)
+    start_interval_s = min(period_s, seconds(take(health, "start_interval_ms") or defaults.HEALTH_START_INTERVAL_MS))
+    time_to_start_s = seconds(take(health, "start_period_ms")) + retries * period_s
+    attempts = divide_up(time_to_start_s, start_interval_s)
     probe = {**action, "periodSeconds": period_s, "failureThreshold": retries}
-    startup = {**action, "periodSeconds": start_period_s, "failureThreshold": attempts}
+    startup = {**action, "periodSeconds": start_interval_s, "failureThreshold": attempts}
     return {"startupProbe": startup, "readinessProbe": probe, "livenessProbe": probe}

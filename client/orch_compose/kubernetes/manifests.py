@@ -50,7 +50,11 @@ class KubernetesManifests:
             "Not expressed, or different on Kubernetes:": self.notes,
             "Create these in the namespace:": self.steps,
         }
-        lines = [line for title, items in groups.items() if items for line in (title, *(f"  {item}" for item in items))]
+        lines = []
+        for title, items in groups.items():
+            if items:
+                lines += [title, *(f"  {item}" for item in items)]
+        # A line break in a name would end the comment in the YAML file.
         return [line if line.isprintable() else ascii(line) for line in lines]
 
     def to_yaml(self) -> str:
@@ -62,9 +66,11 @@ class KubernetesManifests:
 def translate(loaded: LoadedStack) -> KubernetesManifests:
     """Translates a stack as the loader returns it."""
     out = Translation(copy.deepcopy(loaded.spec))
-    stack, services = out.stack, {item.annotations.name: item for item in out.stack.services}
+    stack = out.stack
+    services = {item.annotations.name: item for item in out.stack.services}
+    # Services whose names are already valid choose first, so that they keep them.
     for name in sorted(services, key=lambda name: dns_label(out.key(name)) != out.key(name)):
-        out.name("service", name)  # A valid name stays with its service.
+        out.name("service", name)
     _note_names(out, services)
     add_config_maps(out)
     dependencies = [item for spec in stack.services for item in spec.depends_on]
@@ -72,8 +78,9 @@ def translate(loaded: LoadedStack) -> KubernetesManifests:
     claims = Counter[str]()
     for name, members in _pods(out, services).items():
         claims.update(add_workload(out, members, is_awaited=name in awaited))
-    for claim in (claim for claim, count in claims.items() if count > 1):
-        out.note(claim, "only one node can mount the claim: keep its services on that node", "volumes")
+    for claim, count in claims.items():
+        if count > 1:
+            out.note(claim, "only one node can mount the claim: keep its services on that node", "volumes")
     out.notes += [f"build: push {build.image} to a registry, and use that name" for build in loaded.builds]
     _note_the_rest(out)
     return KubernetesManifests(
@@ -96,9 +103,8 @@ def _note_names(out: Translation, services: dict[str, ServiceSpec]) -> None:
     """Notes the uses of full names such as ``shop_db`` and ``tasks.db``, and networks that keep services apart."""
     stack = out.stack
     texts = [text for spec in stack.services for text in (*spec.task.container.env, *spec.task.container.args)]
-    words = set(
-        re.findall(r"[\w.-]+", " ".join([*texts, *(item.data.decode(errors="replace") for item in stack.configs)]))
-    )
+    texts += [config.data.decode(errors="replace") for config in stack.configs]
+    words = set(re.findall(r"[\w.-]+", " ".join(texts)))
     for name in services:
         for word in sorted(words & {name, f"tasks.{name}", f"tasks.{out.key(name)}"}):
             out.note(name, f"the name {word} does not reach it: use {out.name('service', name)}")

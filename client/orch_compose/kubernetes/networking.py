@@ -21,7 +21,8 @@ def add_names(out: Translation, members: Sequence[ServiceSpec], selector: Table)
     aliases = [alias.lower() for item in members[0].task.networks for alias in take(item, "aliases")]
     for spec in members:
         take(spec.endpoint, "mode")
-    for name in dict.fromkeys((*own, *(out.key(full_name).lower() for full_name in own.values()), *aliases)):
+    keys = [out.key(full_name).lower() for full_name in own.values()]
+    for name in dict.fromkeys((*own, *keys, *aliases)):
         if _SERVICE_NAME.fullmatch(name) and name not in others:
             out.add("v1", "Service", name, spec={"clusterIP": "None", "selector": selector})
         else:
@@ -30,13 +31,17 @@ def add_names(out: Translation, members: Sequence[ServiceSpec], selector: Table)
 
 def add_ports(out: Translation, spec: ServiceSpec, selector: Table) -> list[Table]:
     """Adds a load balancer for the ports that all nodes publish. Returns the ports that a pod takes on its own node."""
-    balanced, own, taken = [], [], set()
+    balanced = []
+    own = []
+    taken = set()
     for port in sorted(spec.endpoint.ports, key=lambda port: not port.published_port):  # chosen numbers first
         protocol = enum_word(types.PortProtocol, take(port, "protocol", types.PORT_PROTOCOL_TCP)).upper()
         target = take(port, "target_port")
         published = take(port, "published_port", target)
-        mode, address = take(port, "mode"), take(port, "host_ip")
-        if (key := (address, published, protocol)) in taken:
+        mode = take(port, "mode")
+        address = take(port, "host_ip")
+        key = (address, published, protocol)
+        if key in taken:
             out.note(spec.annotations.name, f"only one port can be published as {published}/{protocol.lower()}")
         elif mode == types.PUBLISH_MODE_HOST or address:  # A port on 127.0.0.1 must not become public.
             own.append(compact(containerPort=target, hostPort=published, protocol=protocol, hostIP=address))
@@ -52,10 +57,15 @@ def add_ports(out: Translation, spec: ServiceSpec, selector: Table) -> list[Tabl
 
 def add_ingress(out: Translation, spec: ServiceSpec, selector: Table) -> None:
     """Adds an Ingress for the routes, and the Service behind it."""
-    full_name, rules, tls, ports = spec.annotations.name, [], {}, set()
+    full_name = spec.annotations.name
+    rules = []
+    tls = {}
+    ports = set()
     backend = out.name("service", f"{full_name}:http")
     for route in spec.endpoint.routes:
-        host, path, port = take(route, "host"), take(route, "path"), take(route, "port")
+        host = take(route, "host")
+        path = take(route, "path")
+        port = take(route, "port")
         certificate = take(route, "certificate")
         if take(route, "redirect"):
             out.note(full_name, f"the route {host}{path} is left out: an Ingress cannot redirect")

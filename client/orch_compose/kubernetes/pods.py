@@ -39,7 +39,12 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
 
     A partner becomes a sidecar, which starts before its sharers and stops after them.
     """
-    owner, volumes, sidecars, containers, annotations, stop_ms = members[0], list[Table](), [], [], Table(), 0
+    owner = members[0]
+    volumes: list[Table] = []
+    sidecars = []
+    containers = []
+    annotations: Table = {}
+    stop_ms = 0
     partners = {partner_of(spec.task) for spec in members}
     for sharer in members[1:]:
         take(sharer.task.container.namespaces, "network")
@@ -77,12 +82,14 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
 
 def _settings(container: ContainerSpec) -> Table:
     modes = container.namespaces
-    keys = {"hostNetwork": "network", "hostPID": "pid", "hostIPC": "ipc"}
-    shared = {
-        key: take(modes, field) == "host" or None
-        for key, field in keys.items()
-        if getattr(modes, field) in ("host", "private")
-    }
+    shared = {}
+    for key, field in (("hostNetwork", "network"), ("hostPID", "pid"), ("hostIPC", "ipc")):
+        mode = getattr(modes, field)
+        if mode in ("host", "private"):
+            take(modes, field)
+        if mode == "host":
+            shared[key] = True
+    # Kubernetes takes groups only by ID. The others stay, and are reported as left out.
     groups = [int(group) for group in container.groups if group.isdecimal() and int(group) <= LARGEST_ID]
     container.groups[:] = [group for group in container.groups if not (group.isdecimal() and int(group) in groups)]
     hosts = [item for item in container.hosts if item.address != HOST_GATEWAY]

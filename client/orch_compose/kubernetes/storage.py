@@ -35,13 +35,12 @@ def add_config_maps(out: Translation) -> None:
 
 def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_global: bool) -> list[Table]:
     """Returns a container's mounts, and adds their sources to the pod's `volumes`."""
-    container, mounts = spec.task.container, []
+    container = spec.task.container
+    mounts = []
 
     def mount(source: Table, path: str, subpath: str = "", *, read_only: bool = False) -> None:
-        volume = next((item for item in volumes if item.items() >= source.items() and "emptyDir" not in source), None)
-        if volume is None:
-            volumes.append(volume := {"name": f"volume-{len(volumes) + 1}", **source})
-        mounts.append(compact(name=volume["name"], mountPath=path, subPath=subpath, readOnly=read_only or None))
+        name = _add_volume(volumes, source)
+        mounts.append(compact(name=name, mountPath=path, subPath=subpath, readOnly=read_only or None))
 
     for item in container.mounts:
         if has_placeholder(item.source + item.target):
@@ -52,20 +51,34 @@ def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_g
         if "persistentVolumeClaim" in source and not has_own_storage:
             subpath = posixpath.join(_CLAIM_DIRECTORY, subpath).rstrip("/")
         mount(source, take(item, "target"), subpath, read_only=take(item, "read_only"))
-    if all(item["mountPath"] != _SHM for item in mounts) and (size := quantity(take(container, "shm_size_bytes"))):
-        mount({"emptyDir": {"medium": "Memory", "sizeLimit": size}}, _SHM)
+    if all(item["mountPath"] != _SHM for item in mounts):
+        size = quantity(take(container, "shm_size_bytes"))
+        if size:
+            mount({"emptyDir": {"medium": "Memory", "sizeLimit": size}}, _SHM)
     for secret in container.secrets:
         source = compact(secretName=out.secret(take(secret, "secret_name")), defaultMode=_mode(secret.file))
         mount(
             {"secret": source}, posixpath.join(SECRETS_DIRECTORY, take(secret.file, "path")), DATA_KEY, read_only=True
         )
     for config in container.configs:
-        name = out.name("config", full_name := take(config, "config_name"))
+        full_name = take(config, "config_name")
+        name = out.name("config", full_name)
         if not any(item.annotations.name == full_name for item in out.stack.configs):
             out.steps.append(f"kubectl -n {out.namespace} create configmap {name} --from-file={DATA_KEY}=FILE")
         source = compact(name=name, defaultMode=_mode(config.file))
         mount({"configMap": source}, posixpath.join("/", take(config.file, "path")), DATA_KEY, read_only=True)
     return mounts
+
+
+def _add_volume(volumes: list[Table], source: Table) -> str:
+    """Returns the name of the pod's volume for a source, and adds it if necessary."""
+    if "emptyDir" not in source:  # two of these look alike, but must not share their files
+        for volume in volumes:
+            if volume.items() >= source.items():
+                return str(volume["name"])
+    name = f"volume-{len(volumes) + 1}"
+    volumes.append({"name": name, **source})
+    return name
 
 
 def _mode(file: types.FileTarget) -> int | None:
@@ -76,18 +89,15 @@ def _mode(file: types.FileTarget) -> int | None:
 
 def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bool) -> Table:
     file_system = file_system_of(mount)
-    kind, source = take(mount, "type"), take(mount, "source")
+    kind = take(mount, "type")
+    source = take(mount, "source")
     take_annotations(mount.volume)  # They repeat those of the top-level volume.
     if kind == types.MOUNT_TYPE_BIND:
         take(mount.bind, "create_on_only_node")
-        out.note(
-            service,
-            f"{source} must exist on the node"
-            + ("; Kubernetes has no Docker API" if source.endswith("docker.sock") else ""),
-        )
-        return {
-            "hostPath": compact(path=source, type="DirectoryOrCreate" if take(mount.bind, "create_host_path") else "")
-        }
+        remark = "; Kubernetes has no Docker API" if source.endswith("docker.sock") else ""
+        out.note(service, f"{source} must exist on the node{remark}")
+        path_type = "DirectoryOrCreate" if take(mount.bind, "create_host_path") else ""
+        return {"hostPath": compact(path=source, type=path_type)}
     if kind == types.MOUNT_TYPE_IMAGE:
         return {"image": {"reference": source}}
     if kind == types.MOUNT_TYPE_TMPFS:
@@ -95,7 +105,8 @@ def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bo
     take(mount.volume, "no_copy")  # Kubernetes never copies.
     if not source:
         return {"emptyDir": {}}
-    name, is_shared = out.name("volume", source), file_system is not None and file_system.type in NETWORK_TYPES
+    name = out.name("volume", source)
+    is_shared = file_system is not None and file_system.type in NETWORK_TYPES
     if take(mount.volume, "driver").options:
         out.note(source, "its driver_opts are left out: create a PersistentVolume with them for the claim", "volumes")
     elif is_global:  # each node has its own data
@@ -104,9 +115,8 @@ def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bo
         "accessModes": ["ReadWriteMany" if is_shared else "ReadWriteOnce"],
         "resources": {"requests": {"storage": _CLAIM_SIZE}},
     }
-    labels = next(
-        (take_annotations(item.annotations) for item in out.stack.volumes if item.annotations.name == source), {}
-    )
+    declared = [item for item in out.stack.volumes if item.annotations.name == source]
+    labels = take_annotations(declared[0].annotations) if declared else {}
     out.add("v1", "PersistentVolumeClaim", name, labels, spec=claim)
     out.note(source, f"the claim asks for {_CLAIM_SIZE} and starts empty: check the size, and copy the data", "volumes")
     return {"persistentVolumeClaim": {"claimName": name}}

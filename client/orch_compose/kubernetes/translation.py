@@ -23,9 +23,9 @@ LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
 LABEL_KEY: Final = re.compile(
     rf"([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?{LABEL_VALUE.pattern}"
 )
-#: That of a user or group.
+#: The largest ID of a user or group.
 LARGEST_ID: Final = 2**31 - 1
-#: That of a CronJob. Other objects may have 63 characters.
+#: The longest name of a CronJob. Other objects may have 63 characters.
 _LONGEST_NAME: Final = 52
 
 
@@ -44,11 +44,14 @@ def untranslated(message: Any, path: str = "") -> Iterator[str]:
     """Yields the stack file's key for each field that is still set. Never a value, which may be a password."""
     for field, value in message.ListFields():
         key = with_key(path, field)
-        if not field.message_type or isinstance(value, Mapping) or not field.message_type.fields:
+        has_inner_fields = field.message_type and field.message_type.fields and not isinstance(value, Mapping)
+        if not has_inner_fields:
             yield key
-        else:
-            for item in value if field.is_repeated else [value]:
+        elif field.is_repeated:
+            for item in value:
                 yield from untranslated(item, key)
+        else:
+            yield from untranslated(value, key)
 
 
 def compact(**fields: Any) -> Table:
@@ -56,9 +59,14 @@ def compact(**fields: Any) -> Table:
     return {name: value for name, value in fields.items() if value not in (None, "", [], {})}
 
 
+def divide_up(amount: int, unit: int) -> int:
+    """Divides, and rounds up."""
+    return (amount + unit - 1) // unit
+
+
 def seconds(time_ms: int) -> int:
     """Rounds up to whole seconds."""
-    return -(-time_ms // 1000)
+    return divide_up(time_ms, 1000)
 
 
 def dns_label(text: str) -> str:
@@ -90,7 +98,8 @@ class Translation:
         """Returns the name for one of the stack's objects. Different objects of a kind get different names."""
         if (kind, full_name) not in self._names:
             label = dns_label(self.key(full_name))
-            if (kind, label) in {(other, name) for (other, _), name in self._names.items()}:
+            taken = {name for (other_kind, _), name in self._names.items() if other_kind == kind}
+            if label in taken:
                 label = f"{label[: _LONGEST_NAME - 7]}-{hashlib.sha256(full_name.encode()).hexdigest()[:6]}"
             self._names[kind, full_name] = label
         return self._names[kind, full_name]
@@ -99,7 +108,8 @@ class Translation:
         """Adds an object, unless it exists."""
         metadata = compact(name=name, namespace=self.namespace, annotations=annotations)
         item = {"apiVersion": api_version, "kind": kind, "metadata": metadata, **body}
-        if self.objects.setdefault((kind, name), item).get("spec") != item.get("spec"):
+        first = self.objects.setdefault((kind, name), item)
+        if first.get("spec") != item.get("spec"):
             self.notes.append(f"several services have the name {name}: it reaches only one of them")
 
     def note(self, full_name: str, text: str, section: str = "services") -> None:

@@ -28,11 +28,14 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
         members: the service, and then those that share its network.
         is_awaited: whether another service waits for it to complete.
     """
-    spec, mode = members[0], members[0].mode.WhichOneof("mode") or "replicated"
-    name, annotations = out.name("service", spec.annotations.name), take_annotations(spec.annotations)
+    spec = members[0]
+    mode = members[0].mode.WhichOneof("mode") or "replicated"
+    name = out.name("service", spec.annotations.name)
+    annotations = take_annotations(spec.annotations)
     cores = cpu_basis(spec.task)[0]  # before the resources are taken
     template = pod_of(out, members, is_global=mode == "global")
-    claims, condition = exclusive_claims(out, template["spec"].get("volumes", [])), spec.task.restart.condition
+    claims = exclusive_claims(out, template["spec"].get("volumes", []))
+    condition = spec.task.restart.condition
     # A Deployment would run such a program again and again.
     runs_once = condition == types.RESTART_CONDITION_NONE or (is_awaited and condition != types.RESTART_CONDITION_ANY)
     if mode.endswith("_job") or (runs_once and mode == "replicated"):
@@ -73,7 +76,8 @@ def _rolling_update(spec: ServiceSpec) -> Table:
 
 
 def _job(out: Translation, spec: ServiceSpec, template: Table) -> Table:
-    job, restart = spec.mode.replicated_job, spec.task.restart
+    job = spec.mode.replicated_job
+    restart = spec.task.restart
     if spec.mode.HasField("global_job"):
         take(spec.mode, "global_job")
         out.note(spec.annotations.name, "the Job runs once, not on every node")
@@ -92,7 +96,8 @@ def _job(out: Translation, spec: ServiceSpec, template: Table) -> Table:
 
 def _cron_job(out: Translation, spec: ServiceSpec, job: Table) -> Table:
     schedule = spec.schedule
-    cron, overlap = take(schedule, "cron"), take(schedule, "overlap")
+    cron = take(schedule, "cron")
+    overlap = take(schedule, "overlap")
     if _OWN_CRON.search(cron):
         out.note(spec.annotations.name, f"Kubernetes does not support L, # or weekday 7: rewrite the schedule {cron}")
     return compact(

@@ -29,7 +29,8 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         return None
     table = view.view("build")
     context = _context(table.text("context") or ".", project)
-    dockerfile, inline = table.text("dockerfile") or "", table.text("dockerfile_inline") or ""
+    dockerfile = table.text("dockerfile") or ""
+    inline = table.text("dockerfile_inline") or ""
     if dockerfile and inline:
         table.error(
             "dockerfile_inline", "conflicts with dockerfile", "a build uses a single Dockerfile", "remove one of them"
@@ -88,17 +89,22 @@ def _build_contexts(table: MappingView, root: MappingView, project: Project) -> 
         text = value or ""
         other = text.removeprefix("service:")
         services = root.view("services")
-        if other != text:
+        if text.startswith("service:"):
             if not services.has(other):
                 table.error("additional_contexts", f"there is no service {other!r}", "", "use a service from this file")
                 continue
-            text = f"{IMAGE}{services.view(other).text('image') or f'{project.stack}_{other}:latest'}"
-        elif not text or ("://" in text.removeprefix(IMAGE) and not is_remote(text)):
+            image = services.view(other).text("image") or f"{project.stack}_{other}:latest"
+            text = IMAGE + image
+        elif not text or _is_unknown_url(text):
             why = "expected a directory, a Git URL, service:NAME or docker-image://IMAGE"
             table.error("additional_contexts", f"{name} cannot be {text!r}", why)
             continue
         result[name] = text if text.startswith(IMAGE) else _context(text, project)
     return result
+
+
+def _is_unknown_url(context: str) -> bool:
+    return "://" in context.removeprefix(IMAGE) and not is_remote(context)
 
 
 def _cache_images(table: MappingView) -> list[str]:

@@ -44,6 +44,7 @@ from orch_support.text import did_you_mean, is_decimal
 
 #: From resolv.conf(5). Matches the node's limit in orch_network.limits.
 MAX_NAME_SERVERS: Final = 3
+_UNLIMITED: Final = -1
 _ENV_NAME = re.compile(r"[^=\0]+")
 
 
@@ -136,7 +137,8 @@ def _environment(service: MappingView, project: Project) -> list[str]:
         known = project.variables.get(name) if value is None else value
         if known is not None:
             result[name] = known
-    mark, where = service.mark("environment"), service.where("environment")
+    mark = service.mark("environment")
+    where = service.where("environment")
     project.budget.spend(sum(map(text_size, result.values())), mark, "environment variables")
     return [valid_text(f"{name}={result[name]}", mark, f"{where}.{name}", service.report) for name in sorted(result)]
 
@@ -148,7 +150,8 @@ def _secret_variables(own: MappingView, spec: ContainerSpec, project: Project) -
             hint = did_you_mean(key, project.secrets) or "name a secret of the top-level `secrets:`"
             table.error(variable, "there is no such secret", "", hint)  # Not quoted: it may be the value itself.
             continue
-        spec.secret_env.append(use := SecretVariable(secret_name=project.secrets[key].name, variable=variable))
+        use = SecretVariable(secret_name=project.secrets[key].name, variable=variable)
+        spec.secret_env.append(use)
         if problem := data_problem(use, project.secret_data.get(key, b"")):
             table.error(variable, problem)
     for variable, problem in variable_problems(spec):
@@ -183,9 +186,11 @@ def _absolute(service: MappingView, key: str) -> str:
 
 def _hostname(service: MappingView) -> str:
     text = service.text("hostname")
-    if text and "{{" not in text and not (HOSTNAME.fullmatch(text) and len(text) <= defaults.HOSTNAME_BYTES):
+    if not text or "{{" in text:  # placeholders are filled in only for a task
+        return text or ""
+    if not HOSTNAME.fullmatch(text) or len(text) > defaults.HOSTNAME_BYTES:
         service.error("hostname", f"{text!r} is not a valid hostname", "at most 64 ASCII characters without spaces")
-    return text or ""
+    return text
 
 
 def _stop_signal(service: MappingView) -> str:
@@ -219,7 +224,8 @@ def read_ulimits(service: MappingView) -> list[Ulimit]:
             if soft is None or hard is None:
                 table.error(name, "both soft and hard are required", "", "write one number, or both")
                 continue
-            if hard != -1 and (soft == -1 or soft > hard):
+            soft_is_higher = soft == _UNLIMITED or soft > hard
+            if hard != _UNLIMITED and soft_is_higher:
                 table.error(name, "the soft limit is above the hard one", f"{soft} > {hard}")
             result.append(Ulimit(name=name, soft=soft, hard=hard))
         elif (value := table.integer(name, -1)) is not None:
@@ -228,10 +234,9 @@ def read_ulimits(service: MappingView) -> list[Ulimit]:
 
 
 def _pull_policy(service: MappingView) -> str:
-    text = service.text("pull_policy")
-    if text in (None, "always", "missing", "if_not_present", "never", "build"):
-        return text or ""
-    assert text is not None
+    text = service.text("pull_policy") or ""
+    if text in ("", "always", "missing", "if_not_present", "never", "build"):
+        return text
     if text in ("newer", "refresh", "daily", "weekly") or text.startswith("every_"):
         service.warn("pull_policy", f"{text!r} has no effect", "images are resolved only during a deploy")
         return text

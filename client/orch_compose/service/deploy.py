@@ -94,7 +94,7 @@ def read_restart(service: MappingView, deploy: MappingView) -> RestartPolicy | N
         view.warn("condition", f"{word} is read as any", "Swarm supports none, on-failure and any")
         word = "any"
     elif word is not None and word not in _CONDITIONS:
-        view.choice("condition", tuple(_CONDITIONS))
+        view.choice("condition", tuple(_CONDITIONS))  # reports the error
         word = None
     policy = RestartPolicy(
         condition=_CONDITIONS[word or "any"],
@@ -114,7 +114,9 @@ def _legacy_restart(service: MappingView) -> RestartPolicy | None:
     if node.value is False:
         return RestartPolicy(condition=RESTART_CONDITION_NONE)
     word, colon, count = node.text.partition(":")
-    if word not in _RESTART or (colon and (word != "on-failure" or not is_decimal(count))):
+    has_valid_count = word == "on-failure" and is_decimal(count)
+    is_valid = has_valid_count if colon else word in _RESTART
+    if not is_valid:
         known = ("no", "always", "unless-stopped", "on-failure", "on-failure:3")
         service.error(
             "restart", f"{node.text!r} is not valid", f"known: {', '.join(known)}", did_you_mean(node.text, known)
@@ -180,7 +182,8 @@ def _platform(service: MappingView, text: str) -> Platform:
     parts = text.lower().split("/")
     if len(parts) == 1:
         parts = ["linux", *parts]
-    if parts[0] != "linux" or not 2 <= len(parts) <= 3 or not all(parts):
+    is_well_formed = len(parts) <= 3 and all(parts)
+    if parts[0] != "linux" or not is_well_formed:
         service.error(
             "platform",
             f"{text!r} is not a valid platform",

@@ -22,17 +22,18 @@ def read_devices(service: MappingView) -> list[DeviceMapping]:
             words = [source, view.text("target") or source, view.text("permissions") or "rwm"]
         elif isinstance(node, ScalarNode):
             words = node.text.split(":")
-            if len(words) == 2 and words[1] and set(words[1]) <= set("rwm"):
+            if len(words) == 2 and _is_permissions(words[1]):  # HOST:rwm leaves out the container's path
                 words.insert(1, words[0])
         else:
             continue
         host = words[0]
         container = words[1] if len(words) > 1 else host
         permissions = words[2] if len(words) > 2 else "rwm"
-        if len(words) > 3 or not host.startswith("/") or not container.startswith("/"):
+        are_absolute = host.startswith("/") and container.startswith("/")
+        if len(words) > 3 or not are_absolute:
             why = "expected HOST[:CONTAINER[:rwm]] with absolute paths, or vendor.com/class=name"
             service.report.warn(node.mark, path, f"{':'.join(words)!r} is ignored, as in Swarm", why, "write /dev/fuse")
-        elif not permissions or set(permissions) - set("rwm"):
+        elif not _is_permissions(permissions):
             why = "expected a combination of r, w and m"
             service.report.error(
                 node.mark, path, f"{permissions!r} is not a valid set of permissions", why, "write rwm"
@@ -40,6 +41,10 @@ def read_devices(service: MappingView) -> list[DeviceMapping]:
         else:
             result.append(DeviceMapping(host_path=host, container_path=container, permissions=permissions))
     return sorted(result, key=lambda device: device.container_path)
+
+
+def _is_permissions(text: str) -> bool:
+    return bool(text) and set(text) <= set("rwm")
 
 
 def read_device_rules(service: MappingView) -> list[str]:
@@ -62,15 +67,19 @@ def read_device_requests(service: MappingView) -> list[DeviceRequest]:
             if isinstance(node, ScalarNode) and not node.text:
                 continue
             count = _count(entry, "count") if isinstance(node, MapNode) else _count(view, key)
-            ids, capabilities = entry.unique_strings("device_ids"), entry.strings("capabilities")
+            ids = entry.unique_strings("device_ids")
+            capabilities = entry.strings("capabilities")
             try:
                 parsed = parse_request(entry.text("driver") or "", count or 0, ids, capabilities)
             except ValueError as error:
                 service.report.error(node.mark, path, str(error))
             else:
-                requests += parsed if count != 0 else []
-    names = [name for node, path in service.items("devices") if (name := _cdi_name(node, path, service))]
-    return requests + (parse_request("cdi", ids=names) if names else [])
+                if count != 0:  # 0 asks for nothing, unlike a missing count
+                    requests += parsed
+    names = [_cdi_name(node, path, service) for node, path in service.items("devices")]
+    if any(names):
+        requests += parse_request("cdi", ids=list(filter(None, names)))
+    return requests
 
 
 def _count(view: MappingView, key: str) -> int | None:

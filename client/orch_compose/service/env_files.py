@@ -42,7 +42,8 @@ def read_env_files(service: MappingView, project: Project, environment: Mapping[
             project.report.error(Mark(full, error.line), service.where("env_file"), error.what, "", error.hint)
             continue
         for key, value in read.items():
-            if (known := variables.get(key) if value is None else value) is not None:
+            known = variables.get(key) if value is None else value
+            if known is not None:
                 values[key] = known
     return values
 

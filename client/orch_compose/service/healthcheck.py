@@ -30,14 +30,17 @@ def read_healthcheck(view: MappingView) -> HealthConfig | None:
 
 def read_port_check(service: MappingView, spec: ServiceSpec) -> None:
     """Applies ``x-orch.healthcheck``. If the file declares no port, the managers find one."""
-    extension, health = service.view("x-orch"), spec.task.container.healthcheck
+    extension = service.view("x-orch")
+    health = spec.task.container.healthcheck
     view = extension.view("healthcheck")
     if extension.has("healthcheck") and view.has("http") == view.has("tcp"):
         extension.error("healthcheck", "expected either http or tcp", "", "write {http: 8080/healthz} or {tcp: 5432}")
     for kind in filter(view.has, ("http", "tcp")):
         if kind == "http" and isinstance(view.get(kind), MapNode):
             table = view.view(kind)
-            text = f"{table.integer('port', 1, 65535) or ''}/{(table.text('path') or '').removeprefix('/')}"
+            port = table.integer("port", 1, 65535) or ""
+            path = table.text("path") or ""
+            text = f"{port}/{path.removeprefix('/')}"
         else:
             text = view.text(kind) or ""
         try:
@@ -55,7 +58,9 @@ def _health_test(view: MappingView) -> list[str]:
     node = view.get("test")
     if isinstance(node, ScalarNode):
         text = view.text("test")
-        return [] if text is None else ["NONE"] if text == "NONE" else ["CMD-SHELL", text]
+        if text is None:
+            return []
+        return ["NONE"] if text == "NONE" else ["CMD-SHELL", text]
     words = view.strings("test")
     if isinstance(node, ListNode) and words:
         if words[0] not in ("CMD", "CMD-SHELL", "NONE"):

@@ -34,11 +34,10 @@ def read_mounts(service: MappingView, project: Project) -> list[Mount]:
     mounts: list[Mount] = []
     seen: dict[str, str] = {}
     for node, path in service.items("volumes"):
-        mount = (
-            _read_short_syntax(node, path, project)
-            if isinstance(node, ScalarNode)
-            else _read_long_syntax(MappingView(node, path, project.report), project)
-        )
+        if isinstance(node, ScalarNode):
+            mount = _read_short_syntax(node, path, project)
+        else:
+            mount = _read_long_syntax(MappingView(node, path, project.report), project)
         if mount is not None:
             _add(mounts, mount, node, path, seen=seen, project=project)
     for node, path in service.items("tmpfs"):
@@ -106,17 +105,19 @@ def _named_volume(
     item = project.volumes.get(source)
     if item is None:
         if "/" in source:
-            why, hint = "a volume name cannot contain /", f"write ./{source} for a path relative to the stack file"
+            why = "a volume name cannot contain /"
+            hint = f"write ./{source} for a path relative to the stack file"
         elif not VOLUME_NAME.match(source):
-            why, hint = "it is not a valid volume name", "a path must start with /, ./ or ~/"
+            why = "it is not a valid volume name"
+            hint = "a path must start with /, ./ or ~/"
         else:
             why = "it is not in the top-level `volumes:`"
             hint = did_you_mean(source, project.volumes) or f"add `volumes: {{{source}: }}` at the top level"
         project.report.error(node.mark, path, f"the volume {source!r} is not defined", why, hint)
         return None
     if source in project.bound_volumes:
-        path, volume_read_only = project.bound_volumes[source]
-        return Mount(type=MOUNT_TYPE_BIND, source=path, target=target, read_only=read_only or volume_read_only)
+        directory, volume_read_only = project.bound_volumes[source]
+        return Mount(type=MOUNT_TYPE_BIND, source=directory, target=target, read_only=read_only or volume_read_only)
     project.used_volumes.add(source)
     labels = item.labels if item.external else project.labels(item.labels)
     options = VolumeOptions(no_copy=no_copy, labels=labels, driver=project.volume_drivers.get(source))
@@ -176,7 +177,7 @@ def _long_volume(
     if mount is None:
         return None
     subpath = options.text("subpath") or ""
-    if subpath and (subpath.startswith("/") or ".." in subpath.split("/")):
+    if subpath.startswith("/") or ".." in subpath.split("/"):
         options.error("subpath", f"{subpath!r} is not a path within the volume", "", "use a relative path without ..")
     if mount.type == MOUNT_TYPE_VOLUME:
         mount.volume.labels.update(options.label_pairs("labels"))
@@ -258,7 +259,8 @@ def _references(
                 if not view.has("source"):
                     view.error("source", "source is missing", f"it names one of the stack's {key}", "add source:")
                 continue
-            target, mode = view.text("target") or source, view.octal("mode")
+            target = view.text("target") or source
+            mode = view.octal("mode")
             uid, gid = view.text("uid") or "", view.text("gid") or ""
         elif isinstance(node, ScalarNode):
             source = target = node.text

@@ -24,8 +24,11 @@ def predefined_network(service: MappingView, project: Project) -> str:
         return f"{SERVICE_PREFIX}{project.stack}_{mode.removeprefix(SERVICE_PREFIX)}"
     if mode is not None and not any(service.named("networks")):
         return mode if mode in (HOST, NONE) else ""
-    items = (project.networks.get(name) for name, _ in service.named("networks"))
-    return next((item.name for item in items if item is not None and item.external and item.name in (HOST, NONE)), "")
+    for key, _ in service.named("networks"):
+        item = project.networks.get(key)
+        if item and item.external and item.name in (HOST, NONE):
+            return item.name
+    return ""
 
 
 def _check_exclusive_network(service: MappingView, predefined: str) -> None:
@@ -99,9 +102,11 @@ def _fixed_address(view: MappingView, key: str, service: MappingView, project: P
     text = view.text(key)
     if text is None:
         return ""
-    name, version = ("IPv6", 6) if key == "ipv6_address" else ("IPv4", 4)
+    version = 6 if key == "ipv6_address" else 4
+    name = f"IPv{version}"
+    parse = ipaddress.IPv6Address if version == 6 else ipaddress.IPv4Address
     try:
-        address = str((ipaddress.IPv6Address if version == 6 else ipaddress.IPv4Address)(text))
+        address = str(parse(text))
     except ValueError as error:
         view.error(key, f"{text!r} is not a valid {name} address", str(error))
         return ""

@@ -18,29 +18,37 @@ def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) ->
     sharers = [spec for spec in specs.values() if partner_of(spec.task)]
     joined: Counter[str] = Counter()
     for spec in sharers:
-        view, partners = views[spec.annotations.name], partners_of(spec, specs)
-        owner, deploy = specs.get(partners[-1], spec), view.view("deploy")
+        view = views[spec.annotations.name]
+        partners = partners_of(spec, specs)
+        owner = specs.get(partners[-1], spec)  # a missing one is reported below
         joined[partners[-1]] += 1
         if joined[partners[-1]] == defaults.POD_SERVICES:
             view.error("network_mode", TOO_LARGE)
         for key, problem in sharer_problems(spec):
             inner, _, last = key.rpartition(".")
             _within(view, inner).error(last, problem)
-        count_view, count_key = (deploy, "replicas") if deploy.has("replicas") else (view, "scale")
-        if not count_view.has(count_key):
-            if deploy.text("mode") in (None, owner.mode.WhichOneof("mode")):
-                spec.mode.CopyFrom(owner.mode)
-        elif owner.mode.HasField("replicated") and spec.mode != owner.mode:
-            count_view.error(count_key, count_problem(spec))
+        _follow_mode(view, spec, owner)
         # Each task waits for its own partner, so an update does not have to wait for all of them.
         for dependency in [item for item in spec.depends_on if item.service in partners]:
             spec.depends_on.remove(dependency)
+        alias = spec.annotations.name.removeprefix(f"{stack}_")
         for attachment in owner.task.networks:
-            if (alias := spec.annotations.name.removeprefix(f"{stack}_")) not in attachment.aliases:
+            if alias not in attachment.aliases:
                 attachment.aliases.append(alias)
     for spec in sharers:
         if problem := partner_problem(spec, specs):
             views[spec.annotations.name].error("network_mode", problem)
+
+
+def _follow_mode(view: MappingView, spec: ServiceSpec, owner: ServiceSpec) -> None:
+    """Gives a sharer the owner's mode and count, unless the file has its own for it."""
+    deploy = view.view("deploy")
+    count_view, count_key = (deploy, "replicas") if deploy.has("replicas") else (view, "scale")
+    if count_view.has(count_key):
+        if owner.mode.HasField("replicated") and spec.mode != owner.mode:
+            count_view.error(count_key, count_problem(spec))
+    elif deploy.text("mode") in (None, owner.mode.WhichOneof("mode")):
+        spec.mode.CopyFrom(owner.mode)
 
 
 def _within(view: MappingView, path: str) -> MappingView:

@@ -49,13 +49,14 @@ def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -
         for port in ports:
             key = (port.published_port, port.protocol, port.host_ip)
             if port.published_port and key in seen:
-                if seen[key][0] == port:
+                first, first_path = seen[key]
+                if first == port:
                     continue
                 project.report.error(
                     node.mark,
                     path,
                     f"the port {port.published_port} is published twice",
-                    f"{seen[key][1]} also publishes it",
+                    f"{first_path} also publishes it",
                     "remove one",
                 )
                 continue
@@ -114,8 +115,9 @@ def _read_long_syntax(view: MappingView) -> list[PortConfig]:
     mode = _MODE[view.choice("mode", tuple(_MODE)) or "ingress"]
     published = view.scalar("published")
     host_ip = view.text("host_ip") or ""
+    is_interface = is_interface_name(host_ip) and host_ip != "localhost"
     try:
-        if host_ip and (host_ip == "localhost" or not is_interface_name(host_ip)):
+        if host_ip and not is_interface:
             host_ip = parse_ip_address(host_ip)
     except ValueError as error:
         view.error("host_ip", str(error), "", "use an IP address or an interface name")

@@ -49,7 +49,10 @@ def _check_dependencies(services: dict[str, MappingView], relations: Relations) 
 
     unvisited = {key: iter(sorted(dict(view.named("depends_on")).items())) for key, view in services.items()}
     for start in sorted(services):
-        path = {start: unvisited.pop(start)} if start in unvisited else {}
+        if start not in unvisited:
+            continue
+        # The services from `start` to the current one, each with the dependencies that are still to be followed.
+        path = {start: unvisited.pop(start)}
         while path:
             key = next(reversed(path))
             name, entry = next(path[key], ("", None))

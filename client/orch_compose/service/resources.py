@@ -30,7 +30,8 @@ BY_DEVICE: Final = {
 def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequirements | None:
     """Returns the limits and reservations from ``deploy.resources`` and the legacy service attributes."""
     resources = deploy.view("resources")
-    limits, reserved = resources.view("limits"), resources.view("reservations")
+    limits = resources.view("limits")
+    reserved = resources.view("reservations")
     result = ResourceRequirements(
         limits=Limits(
             nano_cpus=_reconcile_limit(service, "cpus", service.nano_cpus("cpus"), limits.nano_cpus("cpus")),
@@ -57,7 +58,8 @@ def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequire
     _swap(service, result.limits)
     _cpuset(service, result.limits)
     read_block_io(service, result.limits)
-    limit, reservation = result.limits, result.reservations
+    limit = result.limits
+    reservation = result.reservations
     if limit.memory_bytes and reservation.memory_bytes > limit.memory_bytes:
         reserved.warn(
             "memory", "more memory is reserved than allowed", f"{reservation.memory_bytes} > {limit.memory_bytes} bytes"

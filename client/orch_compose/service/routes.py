@@ -26,13 +26,16 @@ def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Proj
         if (route := _read_route(view, project)) is None:
             continue
         name = route_name(route)
+        needs_port = not route.port and not route.redirect
         if problem := invalid_route_reason(route):
             view.error("", problem)
-        elif (other := project.routes.setdefault(name, path)) != path:
-            view.error("", f"{name} is routed twice", f"{other} also has it", "remove one, or give one a path")
-        elif not route.port and not route.redirect and len(declared) > 1:
+        elif project.routes.setdefault(name, path) != path:
+            view.error(
+                "", f"{name} is routed twice", f"{project.routes[name]} also has it", "remove one, or give one a path"
+            )
+        elif needs_port and len(declared) > 1:
             view.error("", unknown_port(route, declared, "`expose`" if exposed else "`ports`"))
-        elif not route.port and not route.redirect:
+        elif needs_port:
             route.port = min(declared, default=0)
         routes.append(route)
     return routes
@@ -48,7 +51,8 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
         view.error("path", "the path is given twice", "host also has one", "remove one")
     route.path += view.parsed("path", parse_path) or ""
     route.redirect = view.parsed("redirect", parse_host) or ""
-    if (key := view.text("certificate")) in project.secrets:
+    key = view.text("certificate")
+    if key in project.secrets:
         route.certificate = project.secrets[key].name
     elif key is not None:
         hint = did_you_mean(key, project.secrets) or "add a secret with the certificate chain and its key"

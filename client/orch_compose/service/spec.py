@@ -57,7 +57,8 @@ def read_service(
     """Returns the spec and build of a service. The result is invalid if any error was reported."""
     earlier_problems = len(view.report.problems)
     _check_key(key, view, project)
-    deploy, extension = view.view("deploy"), view.view("x-orch")
+    deploy = view.view("deploy")
+    extension = view.view("x-orch")
     build, image = _image(key, view, root, project)
     container = read_container(view, image, project)
     aliases = [*view.unique_strings("container_name"), *relations.aliases.get(key, ())]
@@ -99,8 +100,11 @@ def _report(view: MappingView, violation: Violation) -> None:
         key = _LEGACY_KEYS[key]
     first, *rest = key.partition("[")[0].split(".")
     while rest and view.view(first).has(rest[0]):
-        view, first = view.view(first), rest.pop(0)
-    view.error(first if view.has(first) else "", f"{key if rest or '[' in key else 'it'} {violation.reason}")
+        view = view.view(first)
+        first = rest.pop(0)
+    is_at_the_key = not rest and "[" not in key
+    subject = "it" if is_at_the_key else key
+    view.error(first if view.has(first) else "", f"{subject} {violation.reason}")
 
 
 def _check_key(key: str, view: MappingView, project: Project) -> None:
@@ -127,7 +131,8 @@ def _image(key: str, view: MappingView, root: MappingView, project: Project) -> 
     image = view.text("image")
     node = view.get("build")
     if image is None and node is None:
-        if (scalar := view.scalar("image")) is not None and not scalar.text:
+        scalar = view.scalar("image")
+        if scalar is not None and not scalar.text:
             view.error("image", "the value is empty")
         elif not view.has("image"):
             view.error(

@@ -25,7 +25,9 @@ class EnvFileError(Exception):
 
     def __init__(self, line: int, what: str, hint: str = "") -> None:
         super().__init__(what)
-        self.line, self.what, self.hint = line, what, hint
+        self.line = line
+        self.what = what
+        self.hint = hint
 
 
 def parse_env_file(
@@ -50,8 +52,7 @@ def parse_env_file(
     position = counted = 0
     line_number = 1
     while position < len(text):
-        end = text.find("\n", position)
-        end = len(text) if end < 0 else end
+        end = _line_end(text, position)
         line_number += text.count("\n", counted, position)
         counted = position
         stripped = text[position:end].strip()
@@ -69,8 +70,9 @@ def parse_env_file(
             position = end + 1
             continue
         value, position = _read_value(text, match.end(), line_number)
+        is_literal = text.startswith("'", match.end())
         try:
-            result[name] = value if text.startswith("'", match.end()) else substitute(value, Variables(known))
+            result[name] = value if is_literal else substitute(value, Variables(known))
         except InterpolationError as error:
             raise EnvFileError(line_number, error.what, error.hint) from error
         if name not in outside:
@@ -100,6 +102,11 @@ def parse_either_dialect(
         return values
 
 
+def _line_end(text: str, position: int) -> int:
+    end = text.find("\n", position)
+    return len(text) if end < 0 else end
+
+
 def _read_value(text: str, position: int, line_number: int) -> tuple[str, int]:
     """Returns the value at ``position`` and the offset of the next line."""
     quote = text[position : position + 1]
@@ -117,17 +124,15 @@ def _read_value(text: str, position: int, line_number: int) -> tuple[str, int]:
             index += 1
         if index >= len(text):
             raise EnvFileError(line_number, "the closing quote is missing", f"end the value with {quote}")
-        end = text.find("\n", index)
-        end = len(text) if end < 0 else end
+        end = _line_end(text, index)
         rest = text[index + 1 : end].strip()
         if rest and not rest.startswith("#"):
             raise EnvFileError(
                 line_number, f"unexpected {rest[:40]!r} after the closing quote", "remove it, or quote the whole value"
             )
         return "".join(characters), end + 1
-    end = text.find("\n", position)
-    end = len(text) if end < 0 else end
-    comment = _COMMENT.search(text, position - 1, end)
+    end = _line_end(text, position)
+    comment = _COMMENT.search(text, position - 1, end)  # the space may be the one after the equals sign
     return text[position : comment.start() if comment else end].strip(), end + 1
 
 
@@ -139,7 +144,8 @@ def parse_raw_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str |
         if not stripped or stripped.startswith("#"):
             continue
         name, equals, value = stripped.partition("=")
-        if not name or name != name.strip() or " " in name:
+        has_spaces = name != name.strip() or " " in name
+        if not name or has_spaces:
             raise EnvFileError(
                 number,
                 f"{stripped[:40]!r} is not a valid assignment",

@@ -27,7 +27,9 @@ class InterpolationError(Exception):
 
     def __init__(self, what: str, why: str = "", hint: str = "") -> None:
         super().__init__(what)
-        self.what, self.why, self.hint = what, why, hint
+        self.what = what
+        self.why = why
+        self.hint = hint
 
 
 class RequiredVariableError(InterpolationError):
@@ -70,7 +72,8 @@ def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: 
             if not open_braces or text.find("}", position + 1) < 0:
                 return "".join(parts), position
             open_braces -= 1
-        open_braces += character == "{"
+        if character == "{":
+            open_braces += 1
         if character != "$":
             parts.append(character)
             position += 1
@@ -117,7 +120,8 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
             "names consist of letters, digits and _",
             "write $$ for a dollar sign",
         )
-    name, position = match.group(), match.end()
+    name = match.group()
+    position = match.end()
     if text[position : position + 1] == "}":
         return _value(name, variables), position + 1
     operator = next((item for item in _OPERATORS if text.startswith(item, position)), None)
@@ -128,7 +132,7 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
     scratch = Variables(variables.values, enforce=False)
     value = variables.values.get(name)
     missing = value is None or (operator[0] == ":" and value == "")
-    used = missing != (operator[-1] == "+")
+    used = not missing if operator[-1] == "+" else missing
     argument, end = _expand(text, position + len(operator), variables if used else scratch, depth + 1, nested=True)
     if operator[-1] == "-":
         return (argument if missing else value or ""), end + 1
@@ -180,7 +184,6 @@ def _interpolate_scalar(
                 f"set it, or write ${{{name}:-default}}",
                 cause=Cause.UNSET_VARIABLE,
             )
-    empty = tuple(
-        dict.fromkeys([*variables.unset, *(name for name in _NAME.findall(node.value) if values.get(name) == "")])
-    )
+    set_but_empty = [name for name in _NAME.findall(node.value) if values.get(name) == ""]
+    empty = tuple(dict.fromkeys([*variables.unset, *set_but_empty]))
     return ScalarNode(text, text, node.mark, node.tag, empty)

@@ -73,11 +73,14 @@ def _split_port(text: str) -> tuple[str, str, str]:
         return text, "", ""
     if not target:
         raise ValueError("the container port is missing after the last colon")
-    host, _, published = head.rpartition(":") if ":" in head else ("", "", head)
+    host, _, published = head.rpartition(":")
     if not host:
         return target, published, ""
-    address = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    return target, published, parse_ip_address(address)
+    return target, published, parse_ip_address(_unbracketed(host))
+
+
+def _unbracketed(address: str) -> str:
+    return address[1:-1] if address.startswith("[") and address.endswith("]") else address
 
 
 def parse_ip_address(text: str) -> str:
@@ -106,7 +109,7 @@ def parse_host_address(text: str) -> str:
     """Parses ``host-gateway`` or an IP address. Brackets around IPv6 addresses are optional."""
     if text == HOST_GATEWAY:
         return text
-    return parse_ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    return parse_ip_address(_unbracketed(text))
 
 
 def split_command(text: str) -> list[str]:

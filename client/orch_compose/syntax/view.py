@@ -28,9 +28,9 @@ class MappingView:
     """A mapping and its attribute path. For null or missing keys, getters return None or an empty collection."""
 
     def __init__(self, node: Node | None, path: str, report: Report) -> None:
-        self.node: Final = (
-            node if isinstance(node, MapNode) else MapNode({}, node.mark if node is not None else Mark("", 0))
-        )
+        if not isinstance(node, MapNode):
+            node = MapNode({}, Mark("", 0) if node is None else node.mark)
+        self.node: Final[MapNode] = node
         self.path: Final = path
         self.report: Final = report
 
@@ -164,7 +164,7 @@ class MappingView:
         value = node.value
         if isinstance(value, str):
             digits = value.removeprefix("0o")
-            value = int(digits, 8) if digits and set(digits) <= set("01234567") and len(digits) <= 6 else None
+            value = int(digits, 8) if re.fullmatch(r"[0-7]{1,6}", digits) else None
         if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 0o7777:
             self.error(
                 key,

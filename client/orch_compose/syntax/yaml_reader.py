@@ -73,26 +73,30 @@ class _Composer(_Base):
         """Path resolvers are not used."""
 
 
-def resolve_scalar(text: str) -> str | int | float | bool | None:  # noqa: PLR0911 - one return per kind of scalar
+def resolve_scalar(text: str) -> str | int | float | bool | None:
     """Resolves a plain scalar using the YAML 1.2 core schema. ``0440`` is also octal, as in Docker."""
     if text in _NULL:
         return None
-    first = text[0]
-    if first in "tTfF":
-        return True if text in _TRUE else False if text in _FALSE else text
-    if first not in "0123456789+-.":
+    if text in _TRUE or text in _FALSE:
+        return text in _TRUE
+    if text[0] not in "0123456789+-.":
         return text
     if _INTEGER.fullmatch(text):
-        digits = text.replace("_", "").lstrip("+-")
-        sign = -1 if text[0] == "-" else 1
-        if digits[:2] in ("0x", "0o", "0b"):
-            return sign * int(digits, 0)
-        if len(digits) > 1 and digits[0] == "0":
-            return sign * int(digits, 8) if not set(digits) & {"8", "9"} else text
-        return sign * int(digits) if len(digits) <= 20 else text
+        return _resolve_integer(text)
     if _FLOAT.fullmatch(text):
         return float(text.replace("_", ""))
     return float(text.lower().replace(".", "")) if _NOT_FINITE.fullmatch(text) else text
+
+
+def _resolve_integer(text: str) -> int | str:
+    """Returns the text itself if it is not valid octal, such as ``089``, or has too many digits for 64 bits."""
+    digits = text.replace("_", "").lstrip("+-")
+    sign = -1 if text[0] == "-" else 1
+    if digits[:2] in ("0x", "0o", "0b"):
+        return sign * int(digits, 0)
+    if digits.startswith("0"):
+        return text if "8" in digits or "9" in digits else sign * int(digits, 8)
+    return sign * int(digits) if len(digits) <= 20 else text
 
 
 def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None) -> MapNode | None:
@@ -134,6 +138,7 @@ def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None
 
 def _measure(text: str, file: str, budget: Budget) -> None:
     """Rejects alias bombs without expanding them, and nesting that would overflow the stack of the C composer."""
+    # The size of each anchored value, and the open collections with their anchors and what was spent before them.
     sizes: dict[str | None, int] = {}
     parents: list[tuple[str | None, int]] = []
     for event in iter(_Composer(text).get_event, None):  # type: ignore[call-arg]
@@ -159,7 +164,7 @@ def _measure(text: str, file: str, budget: Budget) -> None:
 
 def _syntax_hint(text: str, line: int) -> str:
     lines = text.splitlines()
-    if 0 < line <= len(lines) and "\t" in lines[line - 1][: len(lines[line - 1]) - len(lines[line - 1].lstrip())]:
+    if 0 < line <= len(lines) and re.match(r"\s*\t", lines[line - 1]):
         return "indent with spaces; YAML does not allow tabs"
     return "check the indentation and quotes on this line and the previous one"
 
@@ -231,15 +236,15 @@ class _Builder:
                 merge_line = key_mark.line
                 merged.extend(self._merge_sources(value_node, path, depth))
                 continue
+            where = f"{path}.{key}" if path else key
             if key_node.tag == _PLAIN and not isinstance(resolve_scalar(key), str):
                 self._report.error(
                     key_mark,
-                    f"{path}.{key}" if path else key,
+                    where,
                     "a key must be a string",
                     f"{key or 'nothing'} is read as another type",
                     f'write "{key}"',
                 )
-            where = f"{path}.{key}" if path else key
             if key in entries:
                 first = marks[key].line
                 self._report.error(

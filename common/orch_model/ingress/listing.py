@@ -52,7 +52,7 @@ class ServiceRoute:
 
 def certificate_ids(service: Service) -> dict[str, str]:
     """Returns, for each host of a service, the ID of the secret that its routes name, or an empty string."""
-    routes = sorted(held_routes(service), key=lambda route: route.certificate_id)
+    routes = sorted(held_routes(service), key=lambda route: route.certificate_id)  # a route that names one wins
     return {route.host: route.certificate_id for route in routes}
 
 

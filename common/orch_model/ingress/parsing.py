@@ -1,4 +1,4 @@
-"""Reads routes and canaries as users write them in stack files, flags and labels."""
+"""Reads the hosts, paths and ports of routes as users write them in stack files, flags and labels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Compares specs, and describes the differences in the keys and values of a stack file."""
+"""Compares specs, and describes the differences in the keys and values of a stack file.
+
+A plan must show what the user edited, but the manager has only the two specs. They are compared field by field, under
+the key that each field declares. Entries of lists are paired by what identifies them, such as a mount's target, so
+that one new entry does not make all later ones look changed.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -54,8 +59,14 @@ _PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")
 _LONGEST_VALUE: Final = 100
 _CONTEXT: Final = 30
 
-#: The field path, the stack file's key, and the old and the new value.
-_Difference = tuple[str, str, str, str]
+
+class _Difference(NamedTuple):
+    #: The path of the field in the spec.
+    path: str
+    #: Its key in a stack file.
+    key: str
+    before: str
+    after: str
 
 
 def _replacing_parts(old: Message, new: Message) -> tuple[str, ...]:
@@ -77,10 +88,11 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
     """
     changes = []
     replacing = _replacing_parts(old, new)
-    for path, key, *values in _differences("", "", old, new, names):
-        before, after = _shortened(values)
-        restarts = f"{path}.".startswith(replacing)
-        changes.append(FieldChange(path=key, old_value=before, new_value=after, restarts_tasks=restarts))
+    for difference in _differences("", "", old, new, names):
+        before, after = _shortened(difference.before, difference.after)
+        restarts = f"{difference.path}.".startswith(replacing)
+        changes.append(FieldChange(path=difference.key, old_value=before, new_value=after, restarts_tasks=restarts))
+    # The pod's version has no key, so nothing else would explain why these tasks are replaced.
     if "task.pod_version." in replacing and not any(change.restarts_tasks for change in changes):
         changes.append(
             FieldChange(path="tasks", old_value="running", new_value="replaced with their pods", restarts_tasks=True)
@@ -94,13 +106,20 @@ def route_changes(old: ServiceSpec | None, new: ServiceSpec | None) -> list[Fiel
     return field_changes(before, after)
 
 
-def _shortened(values: list[str]) -> list[str]:
+def _shortened(before: str, after: str) -> list[str]:
     """Cuts long values down to the part where they begin to differ."""
-    if max(map(len, values)) > _LONGEST_VALUE:
-        differing = (index for index, (old, new) in enumerate(zip(*values, strict=False)) if old != new)
-        start = next(differing, min(map(len, values))) - _CONTEXT
+    values = [before, after]
+    if max(len(before), len(after)) > _LONGEST_VALUE:
+        start = _common_length(before, after) - _CONTEXT
         values = [f"…{text[start:]}" if start > 0 else text for text in values]
     return [text if len(text) <= _LONGEST_VALUE else f"{text[:_LONGEST_VALUE]}…" for text in values]
+
+
+def _common_length(before: str, after: str) -> int:
+    for index, (old, new) in enumerate(zip(before, after, strict=False)):
+        if old != new:
+            return index
+    return min(len(before), len(after))
 
 
 def _differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, str]) -> Iterator[_Difference]:
@@ -109,19 +128,21 @@ def _differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, st
         return
     if isinstance(old, ServiceMode) and old.WhichOneof("mode") != new.WhichOneof("mode"):
         before, after = ((mode.WhichOneof("mode") or "").replace("_", "-") for mode in (old, new))
-        yield path, f"{key}.mode", before, after
+        yield _Difference(path, f"{key}.mode", before, after)
         return
     yield from _derived_differences(path, key, old, new)
     for field in old.DESCRIPTOR.fields:
         if field.name in INTERNAL_FIELDS or (field.name == "platforms" and _has_image_platforms(old, new)):
             continue
-        inner_path, inner_key = path + field.name, with_key(key, field)
+        inner_path = path + field.name
+        inner_key = with_key(key, field)
         before, after = getattr(old, field.name), getattr(new, field.name)
-        if field.name == "env" or (field.message_type is not None and field.message_type.GetOptions().map_entry):
+        if field.name == "env" or isinstance(before, Mapping):
             yield from _pair_differences(inner_path, inner_key, _pairs(before), _pairs(after))
         elif field.message_type is None:
-            if (shown := (_value(old, field), _value(new, field)))[0] != shown[1]:
-                yield inner_path, inner_key, *shown
+            old_text, new_text = _value(old, field), _value(new, field)
+            if old_text != new_text:
+                yield _Difference(inner_path, inner_key, old_text, new_text)
         elif field.is_repeated:
             yield from _entry_differences(inner_path, inner_key, before, after, names)
         else:
@@ -136,19 +157,22 @@ def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_D
     """Explains why tasks change although the file reads the same."""
     other_image = "{} (the name now refers to another image)"
     if isinstance(old, ContainerSpec) and old.image == new.image and old.image_digest != new.image_digest:
-        yield f"{path}image_digest", "image", old.image, other_image.format(new.image)
+        yield _Difference(f"{path}image_digest", "image", old.image, other_image.format(new.image))
     elif isinstance(old, Mount) and old.source == new.source and old.image.digest != new.image.digest:
-        yield path, f"{key}.source", old.source, other_image.format(new.source)
+        yield _Difference(path, f"{key}.source", old.source, other_image.format(new.source))
     elif isinstance(old, TaskSpec) and old.force_update != new.force_update:
-        yield f"{path}force_update", "tasks", "running", "restarted"
-    elif (
-        isinstance(old, SecretReference | SecretVariable)
-        and old.secret_name == new.secret_name
-        and old.secret_id not in ("", new.secret_id)
-    ) or (isinstance(old, ConfigReference) and old.config_id and old.config_id != new.config_id):
-        yield path, key, "old content", "new content"
+        yield _Difference(f"{path}force_update", "tasks", "running", "restarted")
+    elif _has_new_content(old, new):
+        yield _Difference(path, key, "old content", "new content")
     elif isinstance(old, Route) and old.certificate == new.certificate and old.certificate_id != new.certificate_id:
-        yield path, f"{key}.certificate", "old content", "new content"
+        yield _Difference(path, f"{key}.certificate", "old content", "new content")
+
+
+def _has_new_content(old: Any, new: Any) -> bool:
+    """Returns whether a reference leads to another secret or config of the same name."""
+    if isinstance(old, SecretReference | SecretVariable):
+        return old.secret_name == new.secret_name and old.secret_id not in ("", new.secret_id)
+    return isinstance(old, ConfigReference) and old.config_id not in ("", new.config_id)
 
 
 def _pairs(values: Any) -> dict[str, str]:
@@ -160,34 +184,44 @@ def _pairs(values: Any) -> dict[str, str]:
 def _pair_differences(path: str, key: str, old: dict[str, str], new: dict[str, str]) -> Iterator[_Difference]:
     for name in sorted(old.keys() | new.keys()):
         if old.get(name) != new.get(name):
-            is_option = path.endswith(("driver_options", "driver.options")) and name not in ("type", "device")
-            before, after = (
-                "" if name not in pairs else _HIDDEN if is_option or path.endswith(".env") else pairs[name] or '""'
-                for pairs in (old, new)
-            )
-            yield path, f"{key}.{name}", before, after
+            yield _Difference(path, f"{key}.{name}", _pair_value(path, name, old), _pair_value(path, name, new))
+
+
+def _pair_value(path: str, name: str, pairs: dict[str, str]) -> str:
+    if name not in pairs:
+        return ""
+    is_driver_option = path.endswith(("driver_options", "driver.options")) and name not in ("type", "device")
+    if is_driver_option or path.endswith(".env"):  # these often hold passwords
+        return _HIDDEN
+    return pairs[name] or '""'
 
 
 def _entry_differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, str]) -> Iterator[_Difference]:
     before, after = _entries(old, names), _entries(new, names)
     if before.keys() == after.keys() and list(before) != list(after):
-        yield path, key, "old order", "new order"
+        yield _Difference(path, key, "old order", "new order")
     for suffix in before | after:
         if suffix in before and suffix in after:
             yield from _differences(f"{path}.", key + suffix, before[suffix], after[suffix], names)
         else:
-            yield path, key + suffix, _entry(before.get(suffix)), _entry(after.get(suffix))
+            yield _Difference(path, key + suffix, _entry(before.get(suffix)), _entry(after.get(suffix)))
 
 
 def _entries(items: Any, names: Mapping[str, str]) -> dict[str, Any]:
     """Returns the entries of a list by the suffix of their key."""
     entries: dict[str, Any] = {}
     for index, item in enumerate(items):
-        rule = _ENTRIES.get(item.DESCRIPTOR.name)
-        suffix = rule[0](item) if rule else f"[{index}]"
-        if item.DESCRIPTOR.name == "NetworkAttachmentConfig":
-            suffix = f".{names.get(item.target, item.target)}"
-        entries[f"{suffix}[{index}]" if suffix in entries else suffix] = item
+        kind = item.DESCRIPTOR.name
+        if kind == "NetworkAttachmentConfig" and item.target in names:
+            suffix = f".{names[item.target]}"
+        elif kind in _ENTRIES:
+            suffix_of, _ = _ENTRIES[kind]
+            suffix = suffix_of(item)
+        else:
+            suffix = f"[{index}]"
+        if suffix in entries:  # a secret can be mounted twice, for example
+            suffix += f"[{index}]"
+        entries[suffix] = item
     return entries
 
 
@@ -197,12 +231,13 @@ def _entry(item: Any) -> str:
         return ""
     if isinstance(item, SecretVariable):
         return item.secret_name
-    name = item.DESCRIPTOR.name
-    shown = _ENTRIES[name][1] if name in _ENTRIES else ()
+    _, in_suffix = _ENTRIES.get(item.DESCRIPTOR.name, (None, ()))
     settings = _differences("", "", type(item)(), item, {})
-    parts = [f"{key}: {value}" for path, key, _, value in settings if path not in shown]
+    parts = [f"{each.key}: {each.after}" for each in settings if each.path not in in_suffix]
     is_portless = isinstance(item, Route) and not item.port and not item.redirect
-    return f"{{{', '.join(['port: from the image'] * is_portless + parts)}}}"
+    if is_portless:
+        parts.insert(0, "port: from the image")
+    return "{" + ", ".join(parts) + "}"
 
 
 def _value(message: Any, field: Any) -> str:
@@ -210,7 +245,8 @@ def _value(message: Any, field: Any) -> str:
     value = getattr(message, field.name)
     if field.is_repeated:
         words = (word if _PLAIN.fullmatch(word) else json.dumps(word, ensure_ascii=False) for word in map(str, value))
-        return f"[{', '.join(words)}]" if value or getattr(message, f"{field.name}_set", False) else ""
+        is_explicit = getattr(message, f"{field.name}_set", False)  # an empty command clears that of the image
+        return f"[{', '.join(words)}]" if value or is_explicit else ""
     if not _is_set(message, field):
         return ""
     if isinstance(value, bytes):
