@@ -108,7 +108,7 @@ remove_table() {
   local family=$1 sysctl=$2 rules
   rules=$(nft list chain "$family" orch forward 2>/dev/null || true)
   nft delete table "$family" orch 2>/dev/null || true
-  if grep -Eqx '\s*drop' <<<"$rules" && ! is_router "$family" "$sysctl"; then
+  if grep -Eqx '\s*drop( comment .*)?' <<<"$rules" && ! is_router "$family" "$sysctl"; then
     echo 0 >"/proc/sys/net/$sysctl"
   fi
 }

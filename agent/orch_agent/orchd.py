@@ -43,6 +43,8 @@ from orch_kernel.mounts import unmount
 from orch_model.access.certificate_roles import CertificateRole
 from orch_model.access.teams import stated_team
 from orch_model.ids import new_id
+from orch_network.errors import NetworkError
+from orch_network.kernel import libnftables
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
@@ -478,7 +480,8 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     try:
         options = read_options(sys.argv[1:])
-    except RootlessError as error:
+        libnftables.load()  # Without it, the node would join a cluster and then fail to start its network process.
+    except (RootlessError, NetworkError) as error:
         sys.exit(f"orchd: {error}")
     loggers.configure(level=options.log_level)
     if os.geteuid() != 0:

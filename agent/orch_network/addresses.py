@@ -34,11 +34,6 @@ class Family:
         """The size of the IP header."""
         return 20 if self.size_bytes == 4 else 40
 
-    @property
-    def words(self) -> int:
-        """The size of an address in 32-bit words."""
-        return self.size_bytes // 4
-
     def pick(self, ipv4: str, ipv6: str) -> str:
         """Returns the argument that belongs to this family."""
         return ipv4 if self.size_bytes == 4 else ipv6
@@ -136,5 +131,5 @@ def mac_of(address: bytes) -> bytes:
 
 
 def short_digest(data: bytes, size_bytes: int) -> str:
-    """Returns a hexadecimal BLAKE2b digest for link names and rule tags."""
+    """Returns a hexadecimal BLAKE2b digest for link names and the comments of rules."""
     return blake2b(data, digest_size=size_bytes).hexdigest()

@@ -29,6 +29,7 @@ from orch_network.dns.server import DnsServer
 from orch_network.dns.upstream import Upstream
 from orch_network.errors import Conflict, InvalidRequest, NetworkError
 from orch_network.host.firewall_watch import FirewallWatch
+from orch_network.kernel import libnftables
 from orch_network.limits import MAX_CLIENTS, NETWORK_PROCESS
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.server.control import ControlServer
@@ -75,6 +76,7 @@ class Netd:
     """The network process, which connects the components and runs the event loop."""
 
     def __init__(self, options: NetworkOptions) -> None:
+        libnftables.load()  # fails before anything changes
         self._options = options
         self._counters = Counters()
         self.loop = Loop(self._on_error)

@@ -10,7 +10,7 @@ from cluster.playground_driver import Playground
 from network.netlab import tracked
 from orch_network import limits
 from orch_network.addresses import IPV4, format_address
-from orch_network.datapath.rules import ROUTER_BACKENDS
+from orch_network.datapath.rules.sets import ROUTER_BACKENDS
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket

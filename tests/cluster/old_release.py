@@ -92,6 +92,12 @@ class OldHosts:
         return self._playground.orch("node", "upgrade", *options, *destinations, env=env, ok=False, limit_s=150)
 
 
+def old_python(folder: Path) -> str:
+    """Installs the old release in a folder, and returns an interpreter that imports it."""
+    _install(folder / "venv", _unpack_release(folder / "release"))
+    return str(folder / "venv/bin/python")
+
+
 def _unpack_release(tree: Path) -> Path:
     # The checkout may belong to the user who ran sudo.
     git = ["git", "-c", f"safe.directory={REPOSITORY}", "-C", str(REPOSITORY)]

@@ -8,6 +8,7 @@ import os
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +34,7 @@ from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening
+from process_state import in_network_namespace
 from unit.images.registries import DOCKER_REGISTRY, USER, RealRegistry
 
 MANAGERS, WORKER = {1, 2, 3}, 4
@@ -41,8 +43,11 @@ STACK = """
 services:
   web:
     image: test:1
-    command: [sh, -c, "echo before; echo hello > /index.html; trap 'exit 23' USR1; httpd -f -h / & wait"]
-    ports: ["8080:80"]
+    command:
+      - sh
+      - -c
+      - echo before; echo hello > /index.html; trap 'exit 23' USR1; nc -ll -p 7 -e cat & httpd -f -h / & wait
+    ports: ["8080:80", "8007:7"]
     stop_signal: KILL
     x-orch: {stop_delay: 0s, routes: [app.internal]}
     deploy: {mode: global, restart_policy: {delay: 0s}}
@@ -154,6 +159,28 @@ def uninterrupted_traffic(playground: Playground) -> Iterator[None]:
         finally:
             done.set()
         requests.result()
+
+
+@contextmanager
+def held_connections(playground: Playground) -> Iterator[None]:
+    """Holds a connection to the published port and one to the VIP on every node, and fails if the body breaks one."""
+
+    def check_echoes() -> None:
+        for connection in held:
+            connection.sendall(b"?")
+            assert connection.recv(1) == b"?"
+
+    vip = playground.services()["app_web"].endpoint.virtual_ips[0].address.partition("/")[0]
+    with ExitStack() as stack:
+        held = [
+            stack.enter_context(socket.create_connection((str(node.address), 8007), 10)) for node in playground.nodes
+        ]
+        for task in playground.running("app_web"):
+            namespace = f"/proc/{task.status.container.pid}/ns/net"
+            held.append(stack.enter_context(in_network_namespace(namespace, socket.create_connection, (vip, 7), 10)))
+        check_echoes()
+        yield
+        check_echoes()
 
 
 def nodes(playground: Playground) -> dict[int, Node]:
@@ -430,7 +457,7 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str, monkeypatch
         before |= task_processes(filter(is_up, unfinished))
         since, old_helpers = ready_since(playground), helpers(playground)
 
-        with uninterrupted_traffic(playground):
+        with uninterrupted_traffic(playground), held_connections(playground):
             # The second run begins while the manager of the first is still restarting.
             for _ in range(2):
                 result = hosts.upgrade(interrupt=True)

@@ -75,9 +75,9 @@ class Lab:
             _ip("-n", name, "link", "set", "wire0", "up")
 
     # ---- the process -----------------------------------------------------------------------------------------------
-    def start(self, keeper: socket.socket | None = None) -> None:
+    def start(self, keeper: socket.socket | None = None, *, python: str = sys.executable) -> None:
         """Starts the network process, logging to ROOT/netd.log. ``keeper`` becomes its channel and is closed here."""
-        argv = ["nsenter", f"--net={self.node_path}", "--", sys.executable, "-I", "-m", "orch_network.netd"]
+        argv = ["nsenter", f"--net={self.node_path}", "--", python, "-I", "-m", "orch_network.netd"]
         argv += ["--root", str(self.root), "--node", "test", "--resolv-conf", str(self.resolv_conf)]
         with (self.root / "netd.log").open("ab") as log:
             self.netd = subprocess.Popen(

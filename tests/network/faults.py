@@ -31,7 +31,7 @@ from orch_network.counters import Counters
 from orch_network.dns.server import DnsServer
 from orch_network.dns.upstream import Upstream
 from orch_network.errors import NetworkError
-from orch_network.kernel import netns
+from orch_network.kernel import libnftables, netns
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request
 from orch_network.kernel.nftables import Nftables
@@ -104,6 +104,7 @@ class Faults:
             return OSError(errno.ENOSPC, "injected")
 
         self.wrap(NetlinkSocket, "send", refused)
+        self.wrap(libnftables, "run", refused)
         self.wrap(netns, "unshare", refused)
         for name in ("mount", "unmount"):
             self.wrap(mounts, name, refused)
@@ -238,9 +239,9 @@ def snapshot(root: str) -> dict[str, Any]:
             ),
             "rules": sorted(map(rt.read_rule_priority, _dumped(link, rt.list_rules))),
             "rule counts": {
-                f"{table.family.name} {chain}": len(tags)
+                f"{table.family.name} {chain}": len(comments)
                 for table in (nftables, nftables.for_family(IPV6))
-                for chain, tags in table.rule_tags(limits.TABLE).items()
+                for chain, comments in table.rule_comments(limits.TABLE).items()
             },
             "elements": {
                 f"{table.family.name} {set_name}": sorted(key.hex() for key in table.elements(limits.TABLE, set_name))

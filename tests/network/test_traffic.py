@@ -11,7 +11,7 @@ import pytest
 
 from network.client import NetworkClient
 from network.netlab import BACK, FRONT, call_echo, ping, service, task, tool, tracked, udp_socket, until
-from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
+from orch_network.datapath.rules.router import MESH_REPLY_MARK, REPLY_MARK
 from orch_network.protocol import Network, PortTarget, PublishedPort, Task, TaskAddress
 from orch_network.store import DesiredStateStore
 from process_state import in_network_namespace

@@ -3,73 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
 
 from orch_kernel import KernelError
 from orch_network import limits
-from orch_network.addresses import IPV4, IPV6, Family, Subnet, mac_of, parse_address, parse_subnet
+from orch_network.addresses import IPV4, IPV6, Family, Subnet, parse_address, parse_subnet
 from orch_network.datapath.balancing import Changes, LoadBalancer
-from orch_network.datapath.rules import (
-    CONFINED_HOST,
-    NODE_HOST,
-    OUTBOUND_HOST,
-    ROUTE_HOST,
-    ROUTER_BACKENDS,
-    ROUTER_HOST,
-    ROUTER_PUBLISHED,
-    ROUTER_ROUTES,
-    UPLINK_HOST_BITS,
-    Ruleset,
-    router_ruleset,
-)
+from orch_network.datapath.rules.router import RouterSettings, router_ruleset
+from orch_network.datapath.rules.ruleset import Ruleset
+from orch_network.datapath.rules.sets import ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_ROUTES
 from orch_network.datapath.tables import change_elements, install, repair_elements, repair_ruleset
+from orch_network.datapath.uplink import (
+    Uplink,
+)
 from orch_network.kernel import conntrack
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network
-
-
-@dataclass(frozen=True, slots=True)
-class Uplink:
-    """The link between the node and a router. It uses subnet number ``index`` of each family's pool."""
-
-    index: int
-
-    def node_address(self, family: Family) -> bytes:
-        """Returns the address of the node's end."""
-        return self._address(family, NODE_HOST)
-
-    def router_address(self, family: Family) -> bytes:
-        """Returns the address of the router's end, which receives the traffic of published ports."""
-        return self._address(family, ROUTER_HOST)
-
-    def route_address(self, family: Family) -> bytes:
-        """Returns the second address of the router's end, which receives HAProxy's connections."""
-        return self._address(family, ROUTE_HOST)
-
-    def router_addresses(self, family: Family) -> list[bytes]:
-        """Returns all addresses of the router's end. The last two are only sources of what tasks send."""
-        return [self._address(family, host) for host in (ROUTER_HOST, ROUTE_HOST, CONFINED_HOST, OUTBOUND_HOST)]
-
-    @property
-    def node_mac(self) -> bytes:
-        """The MAC of the node's end."""
-        return mac_of(self.node_address(IPV4))
-
-    @property
-    def router_mac(self) -> bytes:
-        """The MAC of the router's end."""
-        return mac_of(self.router_address(IPV4))
-
-    @staticmethod
-    def prefix_length(family: Family) -> int:
-        """Returns the prefix length of both ends."""
-        return family.bits - UPLINK_HOST_BITS
-
-    def _address(self, family: Family, host: int) -> bytes:
-        pool = limits.UPLINK_POOL if family is IPV4 else limits.UPLINK_POOL6
-        return (int.from_bytes(pool, "big") + (self.index << UPLINK_HOST_BITS) + host).to_bytes(
-            family.size_bytes, "big"
-        )
 
 
 class FamilyState:
@@ -84,6 +32,7 @@ class FamilyState:
         self.extra_subnets: tuple[Subnet, ...] = ()
         self.update(network)
         self.gateway = parse_address(family.pick(network.gateway, network.gateway6), "gateway", family)
+        self._uplink = uplink
         self.uplink_address = uplink.router_address(family)
         self.route_address = uplink.route_address(family)
         #: The desired elements of the map from the ports of `route_address` to tasks.
@@ -115,16 +64,17 @@ class FamilyState:
 
     def ruleset(self) -> Ruleset:
         """Returns the router's static rules."""
-        return router_ruleset(
+        settings = RouterSettings(
             self.subnets,
             self.gateway,
-            self.uplink_address,
+            self._uplink,
             internal=self._internal,
             isolated=self._isolated,
-            underlay=self.node_alias,
+            node_alias=self.node_alias,
             cloud_metadata=self._cloud_metadata,
             vxlan_port=self._vxlan_port,
         )
+        return router_ruleset(settings)
 
     def open(self, nftables: Nftables) -> None:
         """Connects to nftables in the router's namespace."""

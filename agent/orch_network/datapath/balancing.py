@@ -13,7 +13,7 @@ from operator import attrgetter
 from orch_network import limits
 from orch_network.addresses import IPV4, Family, format_address, pack_addresses, parse_address
 from orch_network.datapath import slots
-from orch_network.datapath.rules import (
+from orch_network.datapath.rules.sets import (
     ROUTER_BACKENDS,
     ROUTER_HAIRPIN,
     ROUTER_PUBLISHED,

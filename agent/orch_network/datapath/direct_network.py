@@ -12,9 +12,10 @@ from dataclasses import dataclass
 
 from orch_kernel import KernelError
 from orch_network.addresses import family_of, mac_of
-from orch_network.datapath.address_family import FamilyState, Uplink
+from orch_network.datapath.address_family import FamilyState
 from orch_network.datapath.router import Router
 from orch_network.datapath.task_link import TaskLink, TaskLinkEnd
+from orch_network.datapath.uplink import Uplink
 from orch_network.errors import Conflict
 from orch_network.kernel import netns, sublinks
 from orch_network.kernel import rtnetlink as rt

@@ -12,14 +12,15 @@ from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet
-from orch_network.datapath.address_family import FamilyState, Uplink, create_family_states, find_family_state
+from orch_network.datapath.address_family import FamilyState, create_family_states, find_family_state
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.mtu import repair_mtus
 from orch_network.datapath.overlay import Overlay, node_alias
 from orch_network.datapath.remotes import RouteDelta
 from orch_network.datapath.routing import Routing
-from orch_network.datapath.rules import CONFINED_GROUP
+from orch_network.datapath.rules.router import CONFINED_GROUP
 from orch_network.datapath.task_link import TaskLink, TaskLinkEnd, link_mac, link_name
+from orch_network.datapath.uplink import Uplink
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket, Request

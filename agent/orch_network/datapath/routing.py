@@ -9,10 +9,11 @@ from typing import TypeVar
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, Subnet, family_of, format_address
-from orch_network.datapath.address_family import FamilyState, Uplink
+from orch_network.datapath.address_family import FamilyState
 from orch_network.datapath.overlay import MESH_TABLE, Overlay
-from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
+from orch_network.datapath.rules.router import MESH_REPLY_MARK, REPLY_MARK
 from orch_network.datapath.task_link import TaskLink
+from orch_network.datapath.uplink import Uplink
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NetlinkSocket

@@ -1,14 +1,25 @@
-"""Installs and repairs the nftables table ``orch``. Rules are compared by tag, set elements by value."""
+"""Installs and repairs the nftables table ``orch``. Rules are compared by comment, set elements by value.
+
+libnftables must not meet the tables of other programs (see `libnftables`). So a repair loads the text into an empty
+namespace, and copies from there what it needs.
+
+An upgrade is a repair like any other. One transaction replaces the rules of all chains that differ, so each packet
+meets either the old rules or the new ones. The sets stay, and with them their elements.
+"""
 
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterable, Mapping
+from contextlib import closing
 from typing import Final
 
 from orch_kernel import KernelError
-from orch_network.datapath.rules import Ruleset
-from orch_network.kernel.nftables import Nftables, NftBatch
+from orch_network.addresses import Family
+from orch_network.datapath.rules.ruleset import Ruleset
+from orch_network.kernel import libnftables, netns
+from orch_network.kernel.nftables import Definitions, Nftables, NftBatch
 from orch_network.limits import TABLE
 
 _TRIES: Final = 5
@@ -17,51 +28,65 @@ _ELEMENTS_PER_BATCH: Final = 4096
 
 
 def install(nftables: Nftables, ruleset: Ruleset) -> None:
-    """Creates the table in one batch. It must not exist yet."""
-    batch = nftables.batch(f"install table {TABLE}")
-    batch.add_table(TABLE)
-    for number, element_set in enumerate(ruleset.sets, 1):
-        batch.add_set(TABLE, element_set, number)
-    for chain, _ in ruleset.chains:
-        batch.add_chain(TABLE, chain)
-    for chain, rules in ruleset.chains:
-        for rule in rules or ():
-            batch.add_rule(TABLE, chain.name, rule)
-    nftables.commit(batch)
+    """Creates the table in one transaction, in a new namespace that no other program has used."""
+    libnftables.run(ruleset.text(nftables.family), f"install table {TABLE}", nftables.netlink)
+
+
+def remove(nftables: Nftables) -> None:
+    """Deletes the table with all that is in it, if it exists."""
+    if TABLE in nftables.tables():
+        batch = nftables.batch(f"remove table {TABLE}")
+        batch.delete_table(TABLE)
+        nftables.commit(batch)
 
 
 def repair_ruleset(nftables: Nftables, ruleset: Ruleset) -> list[str]:
-    """Restores chains, rules and sets in one batch and describes the repairs. Foreign chains are left alone."""
-    if TABLE not in nftables.tables():
-        install(nftables, ruleset)
-        return [f"table {TABLE} was missing"]
-    chains, tags, sets = nftables.chains(TABLE), nftables.rule_tags(TABLE), nftables.sets(TABLE)
+    """Restores chains, rules and sets in one transaction and describes the repairs. Foreign chains are left alone."""
+    has_table = TABLE in nftables.tables()
+    chains = nftables.chains(TABLE)
+    comments = nftables.rule_comments(TABLE)
+    sets = nftables.sets(TABLE)
+    missing_sets = [each.name for each in ruleset.sets if each.name not in sets]
+    new_chains = []
+    changed_chains = []
+    for chain, rules in ruleset.chains.items():
+        if chains.get(chain.name) != chain:
+            new_chains.append(chain.name)
+        elif rules is not None and comments.get(chain.name, []) != [rule.comment for rule in rules]:
+            changed_chains.append(chain.name)
+    repairs = [f"set {name} was missing" for name in missing_sets]
+    repairs += [f"chain {name} was {'of the wrong type' if name in chains else 'missing'}" for name in new_chains]
+    repairs += [f"rules of chain {name} differed" for name in changed_chains]
+    if not repairs:
+        return []
+
+    compiled = _compile(nftables.family, ruleset)
     batch = nftables.batch(f"repair table {TABLE}")
-    repairs: list[str] = []
-    for number, element_set in enumerate(ruleset.sets, 1):
-        if element_set.name not in sets:
-            repairs.append(f"set {element_set.name} was missing")
-            batch.add_set(TABLE, element_set, number)
-    for chain, _ in ruleset.chains:
-        current = chains.get(chain.name)
-        if current == chain:
-            continue
-        repairs.append(f"chain {chain.name} was {'missing' if current is None else 'of the wrong type'}")
-        if current is not None:
-            batch.flush_chain(TABLE, chain.name)
-            batch.delete_chain(TABLE, chain.name)
-            tags.pop(chain.name, None)
-        batch.add_chain(TABLE, chain)
-    for chain, rules in ruleset.chains:
-        if rules is None or tags.get(chain.name, []) == [rule.tag for rule in rules]:
-            continue
-        if chains.get(chain.name) == chain:
-            repairs.append(f"rules of chain {chain.name} differed")
-            batch.flush_chain(TABLE, chain.name)
-        for rule in rules:
-            batch.add_rule(TABLE, chain.name, rule)
+    batch.add_table(TABLE)
+    for name in missing_sets:
+        batch.add_set(compiled.sets[name])
+    for name in new_chains:
+        if name in chains:
+            batch.flush_chain(TABLE, name)
+            batch.delete_chain(TABLE, name)
+        batch.add_chain(compiled.chains[name])
+    for name in changed_chains:
+        batch.flush_chain(TABLE, name)
+    for name in new_chains + changed_chains:
+        for rule in compiled.rules[name]:
+            batch.add_rule(rule)
     nftables.commit(batch)
-    return repairs
+    return repairs if has_table else [f"table {TABLE} was missing"]
+
+
+def _compile(family: Family, ruleset: Ruleset) -> Definitions:
+    """Installs the table in a namespace that lasts only for this call, and reads it back."""
+    with closing(netns.Namespaces()) as namespaces, namespaces.inside_new() as fd:
+        scratch = Nftables(family)
+    os.close(fd)
+    with closing(scratch):
+        install(scratch, ruleset)
+        return scratch.definitions(TABLE)
 
 
 def change_elements(batch: NftBatch, set_name: str, before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> int:

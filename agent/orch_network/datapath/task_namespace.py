@@ -12,10 +12,12 @@ from typing import Final
 
 from orch_kernel import KernelError
 from orch_kernel.buffers import enlarge_buffers
+from orch_kernel.user_namespace import in_user_namespace
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, parse_address
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules import task_ruleset
+from orch_network.datapath.rules.ruleset import Ruleset
+from orch_network.datapath.rules.task import task_ruleset
 from orch_network.datapath.tables import install, repair_ruleset
 from orch_network.datapath.task_link import TaskLinkEnd
 from orch_network.kernel import netns
@@ -48,6 +50,10 @@ class ResolverSockets:
     def ports(self) -> tuple[int, int]:
         """Returns the UDP port and the TCP port."""
         return self.udp.getsockname()[1], self.tcp.getsockname()[1]
+
+    def ruleset(self) -> Ruleset:
+        """Returns the table that leads to these sockets. In a user namespace, only NAT may rewrite packets."""
+        return task_ruleset(*self.ports(), translate=in_user_namespace())
 
 
 def open_resolver_sockets() -> ResolverSockets:
@@ -116,7 +122,7 @@ def create_namespace(namespaces: netns.Namespaces) -> FreshNamespace:
         undo.callback(sockets.close)
         nftables = Nftables()
         try:
-            install(nftables, task_ruleset(*sockets.ports()))
+            install(nftables, sockets.ruleset())
         finally:
             nftables.close()
         undo.pop_all()
@@ -429,4 +435,4 @@ class TaskNamespaceHandle:
 
     def repair_resolver(self, sockets: ResolverSockets) -> list[str]:
         """Restores the redirect to the DNS server's sockets."""
-        return repair_ruleset(self.nftables, task_ruleset(*sockets.ports()))
+        return repair_ruleset(self.nftables, sockets.ruleset())

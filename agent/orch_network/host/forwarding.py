@@ -21,7 +21,7 @@ from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family
 from orch_network.fields import read
 from orch_network.kernel import netns
-from orch_network.kernel.nftables import HOOK_POSTROUTING, Nftables
+from orch_network.kernel.nftables import Hook, Nftables
 from orch_network.protocol import ForwardingMode
 from orch_network.store import DesiredStateStore
 
@@ -74,9 +74,11 @@ class HostForwarding:
 
     def other_user(self, family: Family) -> str:
         """Describes a sign that the host forwards for something else, such as Docker or a VPN, or returns ""."""
-        for _, table, chain, _ in self._nftables.for_family(family).all_chains():
-            if (chain.kind, chain.hook) == ("nat", HOOK_POSTROUTING) and not table.startswith(limits.TABLE):
-                return f"table {table} translates addresses"
+        for listed in self._nftables.for_family(family).all_chains():
+            translates_sources = listed.chain.kind == "nat" and listed.chain.hook == Hook.POSTROUTING
+            # The prefix also covers the tables of playgrounds.
+            if translates_sources and not listed.table.startswith(limits.TABLE):
+                return f"table {listed.table} translates addresses"
         if "nat" in legacy_tables(family):
             return "legacy iptables has a nat table"
         path = enabling_file(family) if _has_boot_settings() else ""

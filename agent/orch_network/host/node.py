@@ -10,10 +10,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, family_of, mac_of, parse_address, short_digest
-from orch_network.datapath.address_family import Uplink
+from orch_network.datapath import tables
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules import (
+from orch_network.datapath.rules.node import node_ruleset
+from orch_network.datapath.rules.sets import (
     NODE_DATA_PATH_PORTS,
     NODE_HOST_PORTS,
     NODE_PUBLISHED,
@@ -21,11 +22,11 @@ from orch_network.datapath.rules import (
     NODE_PUBLISHED_PORTS,
     NODE_PUBLISHERS,
     NODE_ROUTE_USERS,
-    node_ruleset,
     port_words,
-    spare_ports,
 )
+from orch_network.datapath.rules.source_ports import spare_ports
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
+from orch_network.datapath.uplink import Uplink
 from orch_network.errors import NetworkLimitExceeded
 from orch_network.host.forwarding import SYSCTLS, HostForwarding, legacy_tables, turn_on
 from orch_network.host.overlay_filter import Elements, OverlayFilter
@@ -33,7 +34,7 @@ from orch_network.host.port_reservations import PortReservations, server_ports
 from orch_network.kernel import conntrack, netns, vxlan
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
-from orch_network.kernel.nftables import HOOK_FORWARD, Chain, Nftables
+from orch_network.kernel.nftables import Hook, ListedChain, Nftables
 from orch_network.protocol import ForwardingMode, PublishedPort
 from orch_network.proxy.config import is_fully_proxied
 from orch_network.store import DesiredStateStore
@@ -41,7 +42,6 @@ from orch_network.store import DesiredStateStore
 _FAMILY_NAMES = {1: "inet", 2: "ip", 10: "ip6"}
 _LOOPBACK6 = bytes(15) + b"\1"
 _LOOPBACK = Subnet(b"\x7f\0\0\0", 8)
-_POLICY_DROP = 0
 _UPLINK_POOLS = (
     Subnet(limits.UPLINK_POOL, limits.UPLINK_PREFIX_LENGTH),
     Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6),
@@ -203,7 +203,7 @@ class NodeTable:
     def _check_user_rules(self) -> list[tuple[str, str]]:
         """Notices that a firewall reload has deleted the operator's rules. It may mean to, so they stay deleted."""
         had_rules = self._had_user_rules
-        self._had_user_rules = limits.USER_CHAIN in self._nftables.rule_tags(limits.TABLE)
+        self._had_user_rules = limits.USER_CHAIN in self._nftables.rule_comments(limits.TABLE)
         if self._had_user_rules:
             self.has_lost_user_rules = False
         elif had_rules and limits.USER_CHAIN not in self._nftables.chains(limits.TABLE):
@@ -529,34 +529,25 @@ class HostNetwork:
     def remove_table(self) -> None:
         """Removes the ``orch`` tables, including the operator's chains, and the forwarding that they restrict."""
         self._forwarding.release()
-        for nftables in (self._nftables, self._nftables.for_family(IPV6)):
-            if limits.TABLE in nftables.tables():
-                batch = nftables.batch("remove the node's table")
-                batch.delete_table(limits.TABLE)
-                nftables.commit(batch)
+        for family in (IPV4, IPV6):
+            tables.remove(self._nftables.for_family(family))
 
     def remove_uplinks(self) -> None:
         """Removes all uplinks."""
         self.repair_uplinks(())
 
     # ---- other firewalls -------------------------------------------------------------------------------------------
-    def _chains(self) -> Iterable[tuple[int, str, Chain, int]]:
+    def _chains(self) -> Iterable[ListedChain]:
         by_family = (self._nftables.for_family(family).all_chains() for family in self._tables)
         return dict.fromkeys(chain for chains in by_family for chain in chains)
 
     def firewall_warnings(self) -> list[tuple[str, str]]:
         """Returns (summary, detail) pairs for lost `user` rules, and for firewalls that may drop forwarded packets."""
-        warnings = [
-            (
-                (
-                    f"chain {chain.name} of table {_FAMILY_NAMES.get(family, '?')} {table} "
-                    "drops forwarded packets by policy"
-                ),
-                f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*",
-            )
-            for family, table, chain, policy in self._chains()
-            if chain.hook == HOOK_FORWARD and policy == _POLICY_DROP and table != limits.TABLE
-        ]
+        warnings = []
+        for listed in self._chains():
+            drops_forwarded = listed.chain.hook == Hook.FORWARD and listed.drops_by_policy
+            if drops_forwarded and listed.table != limits.TABLE:
+                warnings.append(_drop_policy_warning(listed))
         warnings += [_lost_rules_warning(family) for family, table in self._tables.items() if table.has_lost_user_rules]
         for family in filter(self._forwarding.is_restricted, self._tables):
             if sign := self._forwarding.other_user(family):
@@ -574,6 +565,14 @@ class HostNetwork:
                 )
             )
         return warnings
+
+
+def _drop_policy_warning(listed: ListedChain) -> tuple[str, str]:
+    table = f"{_FAMILY_NAMES.get(listed.family, '?')} {listed.table}"
+    return (
+        f"chain {listed.chain.name} of table {table} drops forwarded packets by policy",
+        f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*",
+    )
 
 
 def _uplink_sysctls(router: Router) -> dict[str, str]:

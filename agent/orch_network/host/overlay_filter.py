@@ -12,12 +12,11 @@ from contextlib import ExitStack
 
 from orch_network.addresses import IPV4, IPV6, Family, family_of
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules import (
+from orch_network.datapath.rules.sets import (
     NODE_DATA_PATH_PORTS,
     NODE_OVERLAY_PORTS,
-    NODE_OVERLAYS,
+    NODE_OVERLAY_VNIS,
     NODE_PEERS,
-    port_word,
     port_words,
     vni_word,
 )
@@ -30,7 +29,7 @@ _Element = tuple[Family, str, bytes]
 
 def _empty_sets() -> Elements:
     """The peers come first, so that a repair admits them before it shuts out the rest."""
-    return {NODE_PEERS: {}, NODE_OVERLAYS: {}, NODE_OVERLAY_PORTS: {}, NODE_DATA_PATH_PORTS: {}}
+    return {NODE_PEERS: {}, NODE_OVERLAY_VNIS: {}, NODE_OVERLAY_PORTS: {}, NODE_DATA_PATH_PORTS: {}}
 
 
 class OverlayFilter:
@@ -54,7 +53,7 @@ class OverlayFilter:
             elements.append((family, NODE_DATA_PATH_PORTS, port_words("udp", vxlan.port)))
             elements.append((family, NODE_DATA_PATH_PORTS, port_words("udp", router.network.wireguard_port)))
             if not router.network.encrypted:
-                elements.append((family, NODE_OVERLAYS, port_word(vxlan.port) + vni_word(vxlan.vni)))
+                elements.append((family, NODE_OVERLAY_VNIS, vni_word(vxlan.vni)))
                 elements.append((family, NODE_OVERLAY_PORTS, port_words("udp", vxlan.port)))
         before = self._by_network.get(router.network.id, [])
         self._by_network[router.network.id] = elements

@@ -118,6 +118,10 @@ class NetlinkSocket:
         """Closes the socket, releasing its reference to the namespace."""
         self._socket.close()
 
+    def fileno(self) -> int:
+        """Returns the socket's descriptor."""
+        return self._socket.fileno()
+
     def frame(self, request: Request, *, acknowledge: bool = True) -> tuple[int, bytes]:
         """Encodes a request. Returns its sequence number and its bytes."""
         self._sequence = (self._sequence + 1) & 0x7FFFFFFF

@@ -103,7 +103,7 @@ def open_namespace(path: str) -> int:
         raise KernelError(f"open {path}", failure.errno or errno.EIO) from failure
 
 
-def namespace_of_socket(sock: socket.socket) -> int:
+def namespace_of_socket(sock: socket.socket | NetlinkSocket) -> int:
     """Opens the namespace of a socket with SIOCGSKNS. The caller owns the descriptor."""
     try:
         return fcntl.ioctl(sock.fileno(), _SIOCGSKNS)

@@ -1,5 +1,8 @@
 """Reads and atomically changes nftables tables over netlink.
 
+Chains, sets and rules are opaque here: libnftables compiles them, and this module can copy them between namespaces.
+Set elements are encoded here, because the library takes six times as long to read a large map.
+
 Operations apply to one address family (``ip`` or ``ip6``) unless stated otherwise.
 
 Source: linux/netfilter/nf_tables.h, linux/netfilter/nfnetlink.h.
@@ -13,6 +16,7 @@ import struct
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from functools import lru_cache
 
 from orch_kernel import KernelError
@@ -34,36 +38,46 @@ from orch_network.kernel.netlink import (
 _SUBSYSTEM = 10
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
 _NFPROTO_UNSPEC, NFPROTO_INET = 0, 1
-(
-    _NEWTABLE,
-    _GETTABLE,
-    _DELTABLE,
-    _NEWCHAIN,
-    _GETCHAIN,
-    _DELCHAIN,
-    _NEWRULE,
-    _GETRULE,
-    _DELRULE,
-    _NEWSET,
-    _GETSET,
-    _DELSET,
-    _NEWSETELEM,
-    _GETSETELEM,
-    _DELSETELEM,
-    _NEWGEN,
-    _GETGEN,
-) = (_SUBSYSTEM << 8 | number for number in range(17))
+_NEWTABLE, _GETTABLE, _DELTABLE = 0xA00, 0xA01, 0xA02  # the high byte is the subsystem
+_NEWCHAIN, _GETCHAIN, _DELCHAIN = 0xA03, 0xA04, 0xA05
+_NEWRULE, _GETRULE, _DELRULE = 0xA06, 0xA07, 0xA08
+_NEWSET, _GETSET = 0xA09, 0xA0A
+_NEWSETELEM, _GETSETELEM, _DELSETELEM = 0xA0C, 0xA0D, 0xA0E
+_GETGEN = 0xA10
 
-HOOK_PREROUTING, HOOK_INPUT, HOOK_FORWARD, HOOK_OUTPUT, HOOK_POSTROUTING = range(5)
-PRIORITY_RAW, PRIORITY_MANGLE, PRIORITY_DSTNAT, PRIORITY_FILTER, PRIORITY_SRCNAT = -300, -150, -100, 0, 100
-_SET_IS_MAP, _SET_HAS_TIMEOUT, _SET_IS_DYNAMIC = 8, 0x10, 0x20
+# Attributes. The first one of a table, chain, rule, set or list of elements is the name of the table.
+_TABLE = 1
+_CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 3, 4, 5, 7
+_HOOK_NUMBER, _HOOK_PRIORITY = 1, 2
+_RULE_CHAIN, _RULE_EXPRESSIONS, _RULE_USERDATA = 2, 4, 7
+_SET_NAME, _SET_FLAGS, _SET_ID, _SET_TIMEOUT, _SET_USERDATA = 2, 3, 10, 11, 13
+_SET_TYPES_AND_LENGTHS = (4, 5, 6, 7)
+_LIST_ELEMENTS = 3
+_LIST_ITEM = 1
+_ELEMENT_KEY, _ELEMENT_DATA = 1, 2
+_DATA_VALUE = 1
+_GENERATION_ID = 1
+# The attributes that define an object. The others in a dump, such as handles, are valid only in their namespace.
+_CHAIN_DEFINITION = (_TABLE, _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE)
+_RULE_DEFINITION = (_TABLE, _RULE_CHAIN, _RULE_EXPRESSIONS, _RULE_USERDATA)
+_SET_DEFINITION = (_TABLE, _SET_NAME, _SET_FLAGS, *_SET_TYPES_AND_LENGTHS, _SET_TIMEOUT, _SET_USERDATA)
+
+_POLICY_DROP = bytes(4)
+_USERDATA_COMMENT = 0  # libnftnl/udata.h
+_MESSAGE_HEADER = 4
 _ATTRIBUTE_HEADER = 4
 #: Keeps each list attribute well below the maximum length of 65,535 bytes.
 _ELEMENTS_PER_MESSAGE = 512
 
-#: The data type numbers of the nft tool. The kernel stores them but does not interpret them.
-TYPE_IPV4_ADDR, TYPE_IPV6_ADDR, TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK, TYPE_UID = 7, 8, 12, 13, 19, 24
-TYPE_CLASSID, TYPE_IFNAME = 23, 41
+
+class Hook(IntEnum):
+    """The point on a packet's path at which a base chain runs."""
+
+    PREROUTING = 0
+    INPUT = 1
+    FORWARD = 2
+    OUTPUT = 3
+    POSTROUTING = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,38 +91,23 @@ class Chain:
 
 
 @dataclass(frozen=True, slots=True)
-class ElementSet:
-    """A set, or a map if it has data types. Every field takes one or more whole 32-bit words."""
+class ListedChain:
+    """A chain that the kernel has, in any program's table."""
 
-    name: str
-    key_types: tuple[int, ...]
-    data_types: tuple[int, ...] = ()
-    #: If set, rules add the elements, which expire after this time.
-    timeout_ms: int = 0
+    #: The NFPROTO_* number of the table.
+    family: int
+    table: str
+    chain: Chain
+    drops_by_policy: bool
 
 
 @dataclass(frozen=True, slots=True)
-class NftRule:
-    """A rule's expressions, and a tag that the kernel stores with it so that orch can recognise it."""
+class Definitions:
+    """A table's objects as the kernel encodes them, by the name of the set or chain. A batch can add them elsewhere."""
 
-    expressions: bytes
-    tag: bytes
-
-
-def concatenated_type(types: Sequence[int]) -> int:
-    """Returns the nft type number of a concatenation, which uses six bits per field."""
-    number = 0
-    for kind in types:
-        number = number << 6 | kind
-    return number
-
-
-def _size_bytes(types: Sequence[int]) -> int:
-    return sum(16 if kind in (TYPE_IPV6_ADDR, TYPE_IFNAME) else 4 for kind in types)
-
-
-def _u32(kind: int, value: int) -> bytes:
-    return attribute(kind, struct.pack(">I", value))
+    sets: dict[str, bytes]
+    chains: dict[str, bytes]
+    rules: dict[str, list[bytes]]
 
 
 def _body(family: int, *attributes: bytes) -> bytes:
@@ -123,51 +122,37 @@ class NftBatch:
         self._family = family.number
         self.requests: list[Request] = []
 
-    def _add(self, kind: int, flags: int, body: bytes) -> None:
-        self.requests.append(Request(self.description, kind, flags, body))
+    def _add(self, kind: int, flags: int, *attributes: bytes) -> None:
+        self.requests.append(Request(self.description, kind, flags, _body(self._family, *attributes)))
 
     def add_table(self, table: str) -> None:
         """Creates a table unless it exists."""
-        self._add(_NEWTABLE, NLM_F_CREATE, _body(self._family, text(1, table)))
+        self._add(_NEWTABLE, NLM_F_CREATE, text(_TABLE, table))
 
     def delete_table(self, table: str) -> None:
         """Deletes an existing table and its contents."""
-        self._add(_DELTABLE, 0, _body(self._family, text(1, table)))
+        self._add(_DELTABLE, 0, text(_TABLE, table))
 
-    def add_chain(self, table: str, chain: Chain) -> None:
+    def add_chain(self, definition: bytes) -> None:
         """Creates a chain unless it exists."""
-        parts = [text(1, table), text(3, chain.name)]
-        if chain.hook is not None:
-            priority = attribute(2, struct.pack(">i", chain.priority))
-            parts += [nested(4, _u32(1, chain.hook), priority), _u32(5, 1), text(7, chain.kind)]
-        self._add(_NEWCHAIN, NLM_F_CREATE, _body(self._family, *parts))
+        self._add(_NEWCHAIN, NLM_F_CREATE, definition)
 
     def delete_chain(self, table: str, chain: str) -> None:
         """Deletes an existing, empty chain."""
-        self._add(_DELCHAIN, 0, _body(self._family, text(1, table), text(3, chain)))
+        self._add(_DELCHAIN, 0, text(_TABLE, table), text(_CHAIN_NAME, chain))
 
     def flush_chain(self, table: str, chain: str) -> None:
         """Deletes all rules of an existing chain."""
-        self._add(_DELRULE, 0, _body(self._family, text(1, table), text(2, chain)))
+        self._add(_DELRULE, 0, text(_TABLE, table), text(_RULE_CHAIN, chain))
 
-    def add_rule(self, table: str, chain: str, rule: NftRule) -> None:
-        """Appends a rule."""
-        parts = (text(1, table), text(2, chain), nested(4, rule.expressions), attribute(7, rule.tag))
-        self._add(_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, _body(self._family, *parts))
+    def add_rule(self, definition: bytes) -> None:
+        """Appends a rule to its chain."""
+        self._add(_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, definition)
 
-    def add_set(self, table: str, element_set: ElementSet, set_id: int) -> None:
-        """Creates a set or map unless it exists. ``set_id`` must be unique within the batch."""
-        keys, data = element_set.key_types, element_set.data_types
-        parts = [text(1, table), text(2, element_set.name)]
-        flags = _SET_IS_MAP if data else 0
-        if element_set.timeout_ms:
-            flags |= _SET_HAS_TIMEOUT | _SET_IS_DYNAMIC
-            parts.append(attribute(11, struct.pack(">Q", element_set.timeout_ms)))
-        parts += [_u32(3, flags), _u32(4, concatenated_type(keys)), _u32(5, _size_bytes(keys))]
-        if data:
-            parts += [_u32(6, concatenated_type(data)), _u32(7, _size_bytes(data))]
-        parts.append(_u32(10, set_id))
-        self._add(_NEWSET, NLM_F_CREATE, _body(self._family, *parts))
+    def add_set(self, definition: bytes) -> None:
+        """Creates a set or map unless it exists."""
+        unique_in_batch = len(self.requests).to_bytes(4, "big")
+        self._add(_NEWSET, NLM_F_CREATE, definition, attribute(_SET_ID, unique_in_batch))
 
     def add_elements(self, table: str, name: str, elements: Mapping[bytes, bytes]) -> None:
         """Adds elements whose keys do not exist yet. For a plain set, the values are empty."""
@@ -183,25 +168,29 @@ class NftBatch:
 
     def _elements(self, kind: int, flags: int, table: str, name: str, encoded: list[bytes]) -> None:
         for start in range(0, len(encoded), _ELEMENTS_PER_MESSAGE):
-            parts = (text(1, table), text(2, name), nested(3, *encoded[start : start + _ELEMENTS_PER_MESSAGE]))
-            self._add(kind, flags, _body(self._family, *parts))
+            elements = nested(_LIST_ELEMENTS, *encoded[start : start + _ELEMENTS_PER_MESSAGE])
+            self._add(kind, flags, text(_TABLE, table), text(_SET_NAME, name), elements)
 
 
 @lru_cache(maxsize=64)
 def _element_frame(key_bytes: int, data_bytes: int) -> tuple[bytes, bytes]:
     """Returns the key and data headers, which are the same for every element of a set."""
-    element = nested(1, _value(1, bytes(key_bytes)), _value(2, bytes(data_bytes)) if data_bytes else b"")
+    data = _value(_ELEMENT_DATA, bytes(data_bytes)) if data_bytes else b""
+    element = nested(_LIST_ITEM, _value(_ELEMENT_KEY, bytes(key_bytes)), data)
     header_bytes = 3 * _ATTRIBUTE_HEADER
     return element[:header_bytes], element[header_bytes + key_bytes : len(element) - data_bytes]
 
 
 def _value(kind: int, value: bytes) -> bytes:
-    return nested(kind, attribute(1, value))
+    return nested(kind, attribute(_DATA_VALUE, value))
 
 
 @dataclass(slots=True)
 class _Generation:
-    """The expected ruleset generation of a namespace, and counts of orch's successful and failed commits."""
+    """Detects other programs' changes without reading the ruleset.
+
+    The kernel counts the transactions of a namespace. If orch's own commits explain that count, nobody else made one.
+    """
 
     expected: int | None = None
     commits: int = 0
@@ -232,7 +221,8 @@ class Nftables:
         """Wraps a full repair of the namespace, after which ``is_in_sync`` detects changes by other programs."""
         generation = self._generation
         generation.expected = None
-        before, commits, failures = self._read_generation(), generation.commits, generation.failures
+        before = self._read_generation()
+        commits, failures = generation.commits, generation.failures
         yield
         if failures == generation.failures:
             generation.expected = before + generation.commits - commits
@@ -243,7 +233,7 @@ class Nftables:
 
     def _read_generation(self) -> int:
         (body,) = self.netlink.query(Request("read the nftables generation", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
-        return int.from_bytes(parse_attributes(body, 4)[1], "big")
+        return int.from_bytes(parse_attributes(body, _MESSAGE_HEADER)[_GENERATION_ID], "big")
 
     def batch(self, description: str) -> NftBatch:
         """Returns an empty batch for this family."""
@@ -254,16 +244,12 @@ class Nftables:
         self.netlink.close()
 
     def commit(self, batch: NftBatch) -> None:
-        """Commits a batch.
-
-        Only the last request asks for an acknowledgement, because kernels before 6.10 do not acknowledge the end of a
-        batch. The kernel reports errors in other requests regardless. A missing response is an error.
-        """
+        """Commits a batch as one transaction, or raises KernelError."""
         if not batch.requests:
             return
         generation = self._generation
         try:
-            self._commit(batch)
+            self._send(batch)
         except KernelError:
             generation.expected = None
             generation.failures += 1
@@ -272,21 +258,21 @@ class Nftables:
         if generation.expected is not None:
             generation.expected += 1
 
-    def _commit(self, batch: NftBatch) -> None:
-        netlink, description = self.netlink, batch.description
+    def _send(self, batch: NftBatch) -> None:
+        """Sends a batch and reads the result.
+
+        Only the last request asks for an acknowledgement, because kernels before 6.10 do not acknowledge the end of a
+        batch. The kernel reports errors in other requests regardless. A missing response is an error.
+        """
+        netlink = self.netlink
+        description = batch.description
+        subsystem = struct.pack(">BBH", 0, 0, _SUBSYSTEM)
         netlink.drain()
-        framed = [
-            netlink.frame(
-                Request(description, _BATCH_BEGIN, 0, struct.pack(">BBH", 0, 0, _SUBSYSTEM)), acknowledge=False
-            )
-        ]
-        framed += [netlink.frame(request, acknowledge=False) for request in batch.requests[:-1]]
+        _, begin = netlink.frame(Request(description, _BATCH_BEGIN, 0, subsystem), acknowledge=False)
+        others = [netlink.frame(request, acknowledge=False)[1] for request in batch.requests[:-1]]
         last_sequence, last = netlink.frame(batch.requests[-1])
-        framed.append((last_sequence, last))
-        framed.append(
-            netlink.frame(Request(description, _BATCH_END, 0, struct.pack(">BBH", 0, 0, _SUBSYSTEM)), acknowledge=False)
-        )
-        netlink.send(b"".join(data for _, data in framed), description)
+        _, end = netlink.frame(Request(description, _BATCH_END, 0, subsystem), acknowledge=False)
+        netlink.send(b"".join([begin, *others, last, end]), description)
         acknowledged = False
         while not acknowledged:
             for sequence, number, detail in netlink.read_acknowledgements(description):
@@ -299,90 +285,118 @@ class Nftables:
     def tables(self) -> list[str]:
         """Returns the names of this family's tables."""
         bodies = self.netlink.dump(Request("list nftables tables", _GETTABLE, 0, _body(self.family.number)))
-        return [_text(parse_attributes(body, 4).get(1, b"")) for body in bodies]
+        return [_text(parse_attributes(body, _MESSAGE_HEADER).get(_TABLE, b"")) for body in bodies]
 
     def chains(self, table: str) -> dict[str, Chain]:
         """Returns the chains of a table by name."""
         own = (self.family.number, table)
-        return {chain.name: chain for family, name, chain, _ in self.all_chains() if (family, name) == own}
+        return {each.chain.name: each.chain for each in self.all_chains() if (each.family, each.table) == own}
 
-    def all_chains(self) -> list[tuple[int, str, Chain, int]]:
-        """Returns the chains of this family and inet as (family, table, chain, policy).
-
-        Policy 1 is accept, and 0 is drop.
-        """
+    def all_chains(self) -> list[ListedChain]:
+        """Returns the chains of all tables of this family and of inet."""
         found = []
         for family in (self.family.number, NFPROTO_INET):
             request = Request("list nftables chains", _GETCHAIN, 0, _body(family))
-            for body in self.netlink.dump(request):
-                attributes = parse_attributes(body, 4)
-                hook: int | None = None
-                priority = 0
-                if 4 in attributes:
-                    where = parse_attributes(attributes[4])
-                    hook = int.from_bytes(where.get(1, b""), "big")
-                    priority = int.from_bytes(where.get(2, b""), "big", signed=True)
-                chain = Chain(_text(attributes.get(3, b"")), _text(attributes.get(7, b"")), hook, priority)
-                policy = int.from_bytes(attributes.get(5, b"\1"), "big")
-                found.append((family, _text(attributes.get(1, b"")), chain, policy))
+            found += [_read_chain(family, body) for body in self.netlink.dump(request)]
         return found
 
-    def rule_tags(self, table: str) -> dict[str, list[bytes]]:
-        """Returns the rule tags of each chain, in order. Untagged rules yield empty bytes."""
-        body = _body(self.family.number, text(1, table))
-        tags: dict[str, list[bytes]] = {}
-        request = Request(f"list rules of table {table}", _GETRULE, 0, body, frozenset({errno.ENOENT}))
-        for found in self.netlink.dump(request):
-            attributes = parse_attributes(found, 4)
-            if _text(attributes.get(1, b"")) == table:
-                tags.setdefault(_text(attributes.get(2, b"")), []).append(attributes.get(7, b""))
-        return tags
+    def rule_comments(self, table: str) -> dict[str, list[str]]:
+        """Returns the comment of each rule, or "", by chain and in order. Empty chains are left out."""
+        comments: dict[str, list[str]] = {}
+        for rule in self._dump(f"list rules of table {table}", _GETRULE, table):
+            chain = _text(rule.get(_RULE_CHAIN, b""))
+            comments.setdefault(chain, []).append(_read_comment(rule.get(_RULE_USERDATA, b"")))
+        return comments
 
     def sets(self, table: str) -> set[str]:
         """Returns the names of a table's sets and maps."""
-        request = Request(
-            f"list sets of table {table}",
-            _GETSET,
-            0,
-            _body(self.family.number, text(1, table)),
-            frozenset({errno.ENOENT}),
-        )
-        found = (parse_attributes(body, 4) for body in self.netlink.dump(request))
-        return {_text(attributes.get(2, b"")) for attributes in found if _text(attributes.get(1, b"")) == table}
+        return {_text(each.get(_SET_NAME, b"")) for each in self._dump(f"list sets of table {table}", _GETSET, table)}
 
     def elements(self, table: str, name: str) -> dict[bytes, bytes]:
         """Returns the elements of a set or map. A missing set counts as empty."""
-        request = Request(
-            f"list elements of {name}",
-            _GETSETELEM,
-            0,
-            _body(self.family.number, text(1, table), text(2, name)),
-            frozenset({errno.ENOENT}),
-        )
         elements: dict[bytes, bytes] = {}
-        for body in self.netlink.dump(request):
-            elements.update(_read_elements(parse_attributes(body, 4).get(3, b"")))
+        for part in self._dump(f"list elements of {name}", _GETSETELEM, table, text(_SET_NAME, name)):
+            elements.update(_read_elements(part.get(_LIST_ELEMENTS, b"")))
         return elements
+
+    def definitions(self, table: str) -> Definitions:
+        """Returns the sets, chains and rules of a table, without elements."""
+        description = f"read table {table}"
+        found = Definitions(sets={}, chains={}, rules={})
+        for element_set in self._dump(description, _GETSET, table):
+            found.sets[_text(element_set[_SET_NAME])] = _encode_only(element_set, _SET_DEFINITION)
+        for chain in self._dump(description, _GETCHAIN, table):
+            name = _text(chain[_CHAIN_NAME])
+            found.chains[name] = _encode_only(chain, _CHAIN_DEFINITION)
+            found.rules[name] = []
+        for rule in self._dump(description, _GETRULE, table):
+            found.rules[_text(rule[_RULE_CHAIN])].append(_encode_only(rule, _RULE_DEFINITION))
+        return found
+
+    def _dump(self, description: str, kind: int, table: str, *selectors: bytes) -> Iterator[dict[int, bytes]]:
+        """Yields the attributes of each object of a kind in a table. A missing table counts as empty."""
+        query = _body(self.family.number, text(_TABLE, table), *selectors)
+        for body in self.netlink.dump(Request(description, kind, 0, query, frozenset({errno.ENOENT}))):
+            attributes = parse_attributes(body, _MESSAGE_HEADER)
+            if _text(attributes.get(_TABLE, b"")) == table:
+                yield attributes
+
+
+def _encode_only(attributes: Mapping[int, bytes], kinds: Sequence[int]) -> bytes:
+    return b"".join(attribute(kind, attributes[kind]) for kind in kinds if kind in attributes)
+
+
+def _read_chain(family: int, body: bytes) -> ListedChain:
+    attributes = parse_attributes(body, _MESSAGE_HEADER)
+    hook = None
+    priority = 0
+    if _CHAIN_HOOK in attributes:
+        where = parse_attributes(attributes[_CHAIN_HOOK])
+        hook = int.from_bytes(where.get(_HOOK_NUMBER, b""), "big")
+        priority = int.from_bytes(where.get(_HOOK_PRIORITY, b""), "big", signed=True)
+    chain = Chain(_text(attributes.get(_CHAIN_NAME, b"")), _text(attributes.get(_CHAIN_TYPE, b"")), hook, priority)
+    return ListedChain(family, _text(attributes.get(_TABLE, b"")), chain, attributes.get(_CHAIN_POLICY) == _POLICY_DROP)
+
+
+def _read_comment(userdata: bytes) -> str:
+    """Parses a type byte, a length byte and the comment. The rules of 0.1.0 have other data, and yield ""."""
+    if len(userdata) < 2 or userdata[0] != _USERDATA_COMMENT:
+        return ""
+    return _text(userdata[2 : 2 + userdata[1]])
 
 
 def _read_elements(payload: bytes) -> Iterable[tuple[bytes, bytes]]:
-    """Parses a list of elements into (key, data) pairs, with a fast path for elements of equal size."""
+    """Parses a list of elements into (key, data) pairs.
+
+    A map can have 100,000 elements. They usually all have the layout of the first, so that `struct` can unpack them.
+    """
     if not payload:
         return ()
-    length = int.from_bytes(payload[:2], sys.byteorder)
-    first = parse_attributes(next(iterate_attributes(payload))[1])
-    key, data = _read_value(first.get(1, b"")), _read_value(first.get(2, b""))
-    head, middle = (len(part) for part in _element_frame(len(key), len(data)))
-    count = len(payload) // length
-    is_regular = length == head + len(key) + middle + len(data) and len(payload) == count * length
-    if is_regular and payload[::length] == payload[:1] * count and payload[1::length] == payload[1:2] * count:
-        return struct.Struct(f"{head}x{len(key)}s{middle}x{len(data)}s").iter_unpack(payload)
-    parts = (parse_attributes(element) for _, element in iterate_attributes(payload))
-    return ((_read_value(entry.get(1, b"")), _read_value(entry.get(2, b""))) for entry in parts)
+    _, first = next(iterate_attributes(payload))
+    key, data = _read_element(first)
+    head, middle = _element_frame(len(key), len(data))
+    layout = struct.Struct(f"{len(head)}x{len(key)}s{len(middle)}x{len(data)}s")
+    if _all_have_length(payload, layout.size):
+        return layout.iter_unpack(payload)
+    return (_read_element(element) for _, element in iterate_attributes(payload))
+
+
+def _all_have_length(attributes: bytes, length: int) -> bool:
+    """Returns whether all attributes are this long. Each begins with its length, in two bytes."""
+    count, rest = divmod(len(attributes), length)
+    if rest:
+        return False
+    encoded = length.to_bytes(2, sys.byteorder)
+    return attributes[::length] == encoded[:1] * count and attributes[1::length] == encoded[1:] * count
+
+
+def _read_element(element: bytes) -> tuple[bytes, bytes]:
+    parts = parse_attributes(element)
+    return _read_value(parts.get(_ELEMENT_KEY, b"")), _read_value(parts.get(_ELEMENT_DATA, b""))
 
 
 def _read_value(payload: bytes) -> bytes:
-    return parse_attributes(payload).get(1, b"")
+    return parse_attributes(payload).get(_DATA_VALUE, b"")
 
 
 def _text(payload: bytes) -> str:

@@ -26,7 +26,6 @@ from orch_kernel.loop import Loop, Timer
 from orch_network import limits
 from orch_network.addresses import IPV6, family_of, parse_address
 from orch_network.counters import Counters
-from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.direct_network import DirectNetwork, DirectNetworkContext, ParentInterfaces
 from orch_network.datapath.encryption import Encryption
 from orch_network.datapath.mtu import repair_mtus_at
@@ -45,6 +44,7 @@ from orch_network.datapath.task_namespace import (
     update_routes,
     uses_tunnel,
 )
+from orch_network.datapath.uplink import Uplink
 from orch_network.dns.server import DnsServer, DnsView
 from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded, UnknownObject

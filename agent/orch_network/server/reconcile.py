@@ -14,10 +14,8 @@ from functools import partial
 
 from orch_kernel import KernelError
 from orch_network import limits
-from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.mtu import repair_mtus
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules import task_ruleset
 from orch_network.datapath.tables import repair_ruleset
 from orch_network.datapath.task_link import TaskLinkEnd
 from orch_network.datapath.task_namespace import (
@@ -29,6 +27,7 @@ from orch_network.datapath.task_namespace import (
     missing_configuration,
     open_resolver_sockets,
 )
+from orch_network.datapath.uplink import Uplink
 from orch_network.dns.zone import Zone
 from orch_network.errors import NetworkError
 from orch_network.fields import read
@@ -282,7 +281,7 @@ def _repair_sockets(controller: NetworkController, task: Task, fd: int, repairs:
         sockets = open_resolver_sockets()
         nftables = Nftables()
     try:
-        repair_ruleset(nftables, task_ruleset(*sockets.ports()))
+        repair_ruleset(nftables, sockets.ruleset())
     finally:
         nftables.close()
     controller.serve_dns(task, sockets)

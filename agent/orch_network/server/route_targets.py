@@ -14,7 +14,7 @@ from orch_network import limits
 from orch_network.addresses import IPV4, family_of, format_address, parse_address
 from orch_network.datapath.address_family import FamilyState
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules import port_word, port_words
+from orch_network.datapath.rules.sets import port_word, port_words
 from orch_network.errors import InvalidRequest, NetworkLimitExceeded
 from orch_network.fields import Id, Text, UserId, read
 from orch_network.host.node import HostNetwork

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_network.addresses import parse_address
 from orch_network.datapath.balancing import LoadBalancer
-from orch_network.datapath.rules import ROUTER_BACKENDS
+from orch_network.datapath.rules.sets import ROUTER_BACKENDS
 from orch_network.protocol import Endpoint, Service
 
 

@@ -16,9 +16,9 @@ from orch_kernel.packets.server import listen_at
 from orch_network import fields, limits
 from orch_network.addresses import IPV4, IPV6, parse_subnet
 from orch_network.client import NetworkClient
-from orch_network.datapath.address_family import Uplink
 from orch_network.datapath.tables import change_elements
 from orch_network.datapath.task_link import link_name
+from orch_network.datapath.uplink import Uplink
 from orch_network.errors import Conflict, InvalidRequest, NetworkError
 from orch_network.host.node import free_uplink, uplink_name
 from orch_network.kernel.nftables import NftBatch

@@ -11,17 +11,15 @@ from pyroute2.netlink.rtnl.ndmsg import ndmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from orch_network.addresses import IPV4, IPV6, parse_subnet
-from orch_network.datapath.rules import node_ruleset, read_slot_word, router_ruleset, slot_word, task_ruleset
-from orch_network.kernel import nftexpr
+from orch_network.datapath.rules.node import node_ruleset
+from orch_network.datapath.rules.router import RouterSettings, router_ruleset
+from orch_network.datapath.rules.sets import read_slot_word, slot_word
+from orch_network.datapath.rules.task import task_ruleset
+from orch_network.datapath.uplink import Uplink
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import Request, attribute, iterate_attributes, nested, parse_attributes, text
 from orch_network.kernel.nftables import (
-    TYPE_INET_PROTO,
-    TYPE_INET_SERVICE,
-    TYPE_MARK,
-    ElementSet,
     NftBatch,
-    concatenated_type,
 )
 
 MAC = bytes.fromhex("02420a000105")
@@ -98,18 +96,6 @@ def test_routes_round_trip(route: rt.Route) -> None:
     assert rt.read_route(rt.replace_route(route).body) == route
 
 
-def test_concatenated_types_match_nft() -> None:
-    """Concatenated types use six bits per field, as ``nft list`` expects."""
-    assert concatenated_type((TYPE_INET_PROTO, TYPE_INET_SERVICE, TYPE_MARK)) == (12 << 12) + (13 << 6) + 19
-
-
-def test_an_expression_has_its_golden_bytes() -> None:
-    """``ip daddr`` loads four bytes from offset 16 of the network header."""
-    golden = "34000180 0c000100 7061796c6f616400 24000280 0800010000000008 0800020000000001 "
-    golden += "0800030000000010 0800040000000004"
-    assert nftexpr.destination_address(IPV4, 8) == bytes.fromhex(golden)
-
-
 @given(st.integers(0, 3000))
 def test_elements_are_split_below_the_attributes_limit(count: int) -> None:
     """However many elements are added, each message stays below 64 KiB and none is lost."""
@@ -120,28 +106,20 @@ def test_elements_are_split_below_the_attributes_limit(count: int) -> None:
     assert found == count
 
 
-def test_set_fields_are_word_aligned() -> None:
-    """Each field of a key or value takes a whole number of 32-bit words."""
-    batch = NftBatch("test")
-    batch.add_set("orch", ElementSet("m", (12, 13, 19), (7, 13)), 1)
-    attributes = parse_attributes(batch.requests[0].body, 4)
-    assert (attributes[5], attributes[7]) == (b"\0\0\0\x0c", b"\0\0\0\x08")
-
-
 @given(st.integers(0, 119))
 def test_slot_words_round_trip(slot: int) -> None:
     """Decoding an encoded slot number returns it unchanged."""
     assert read_slot_word(slot_word(slot)) == slot
 
 
-def test_rule_tags_depend_on_content() -> None:
-    """Equal rulesets have equal tags, and different rulesets have different tags."""
+def test_rule_comments_depend_on_content() -> None:
+    """Equal rulesets have equal comments, and different rulesets have different comments."""
     subnet = parse_subnet("10.0.1.0/24", "test")
     routers = [
-        router_ruleset([subnet], ADDRESS, bytes((169, 254, 64, n)), internal=inner) for n in (2, 6) for inner in (0, 1)
+        router_ruleset(RouterSettings([subnet], ADDRESS, Uplink(n), internal=inner)) for n in (2, 6) for inner in (0, 1)
     ]
-    tags = [tuple(rule.tag for _, rules in router.chains for rule in rules or ()) for router in routers]
-    assert len(set(tags)) == 4
+    comments = [tuple(rule.comment for rules in router.chains.values() for rule in rules or ()) for router in routers]
+    assert len(set(comments)) == 4
     first, again, other = (node_ruleset(family, only_own_links=True) for family in (IPV4, IPV4, IPV6))
     assert first == again != other
     assert task_ruleset(1, 2) != task_ruleset(2, 1)

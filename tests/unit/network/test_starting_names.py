@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from orch_network.datapath.balancing import LoadBalancer
-from orch_network.datapath.rules import ROUTER_BACKENDS
+from orch_network.datapath.rules.sets import ROUTER_BACKENDS
 from orch_network.dns import zone
 from orch_network.protocol import Endpoint, Service
 

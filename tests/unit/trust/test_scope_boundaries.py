@@ -12,7 +12,7 @@ from orch_manager.authorization.scope import TeamScope
 from orch_manager.state.owners import all_teams
 from orch_model.access.image_scope import ImageScope
 from orch_model.access.teams import team_name_problem
-from orch_network.datapath.rules import CONFINED_PORTS
+from orch_network.datapath.rules.source_ports import CONFINED_PORTS
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Network, Node, Secret, Service, Volume

@@ -1,0 +1,200 @@
+"""The node's table: published ports, masquerading, the isolation of networks and the operator's chain."""
+
+from __future__ import annotations
+
+from orch_network import limits
+from orch_network.addresses import IPV4, IPV6, Family
+from orch_network.datapath.rules.matches import (
+    FAILS_REVERSE_PATH,
+    FROM_ROUTERS,
+    NOT_FROM_ROUTERS,
+    NOT_TO_ROUTERS,
+    STRANGER_PRIORITY,
+    TCP_SYN,
+    TO_ROUTERS,
+    is_uplink_host,
+)
+from orch_network.datapath.rules.ruleset import (
+    DSTNAT,
+    FILTER,
+    RAW,
+    SRCNAT,
+    Rule,
+    Ruleset,
+    cidr,
+    ip_keyword,
+    reject_as_prohibited,
+)
+from orch_network.datapath.rules.sets import VNI, node_sets
+from orch_network.datapath.rules.source_ports import SPARE_PORTS, drop_forbidden_source_ports, replace_source_ports
+from orch_network.datapath.uplink import ROUTE_HOST, UPLINK_POOLS
+from orch_network.kernel.nftables import Chain, Hook
+
+_LOOPBACK = {IPV4: "127.0.0.0/8", IPV6: "::1"}
+_TO_OVERLAY_PORT = "meta l4proto . th dport @overlay_ports"
+
+
+def node_ruleset(family: Family, *, only_own_links: bool, spare: range = SPARE_PORTS) -> Ruleset:
+    """Returns the node's table for one family.
+
+    Args:
+        family: The address family.
+        only_own_links: Whether to drop what the host would forward between links that are not orch's.
+        spare: The replacements for source ports that a task may not use.
+    """
+    forward = _forward(family)
+    if only_own_links:
+        forward += _only_own_links()
+    postrouting = replace_source_ports(family, spare) + _masquerade(family)
+    chains = {
+        Chain(limits.USER_CHAIN): None,
+        Chain("sources", "filter", Hook.PREROUTING, RAW): _sources(family),
+        Chain("prerouting", "nat", Hook.PREROUTING, DSTNAT): _published_ports(family),
+        Chain("output", "nat", Hook.OUTPUT, DSTNAT): _published_ports(family),
+        Chain("routes", "filter", Hook.OUTPUT, FILTER): _routes(family),
+        Chain("input", "filter", Hook.INPUT, FILTER): _input(family),
+        Chain("forward", "filter", Hook.FORWARD, FILTER): forward,
+        Chain("postrouting", "nat", Hook.POSTROUTING, SRCNAT): postrouting,
+        Chain("masqueraded", "filter", Hook.POSTROUTING, SRCNAT + 1): drop_forbidden_source_ports(family),
+    }
+    return Ruleset(chains, node_sets(family))
+
+
+def _sources(family: Family) -> list[Rule]:
+    return [
+        # Another link may have addresses in the pool too, so the route decides.
+        Rule(
+            "a packet that poses as a router's would join its connections",
+            f"{_from_uplink_pool(family)} {NOT_FROM_ROUTERS} {FAILS_REVERSE_PATH} drop",
+        )
+    ]
+
+
+def _published_ports(family: Family) -> list[Rule]:
+    ip = ip_keyword(family)
+    return [
+        Rule(
+            "ports that are published at one address",
+            f"fib daddr type local dnat to {ip} daddr . meta l4proto . th dport map @published_at",
+        ),
+        Rule(
+            "ports that are published at all addresses",
+            "fib daddr type local dnat to meta l4proto . th dport map @published",
+        ),
+    ]
+
+
+def _routes(family: Family) -> list[Rule]:
+    to_targets = _to_route_targets(family)
+    return [
+        Rule("HAProxy may connect to the targets of routes", f"{to_targets} meta skuid @route_users accept"),
+        Rule("other users may not", f"{to_targets} ct state new {reject_as_prohibited(family)}"),
+    ]
+
+
+def _input(family: Family) -> list[Rule]:
+    from_stranger = _vxlan_from_stranger(family)
+    rules = [
+        # Another program may use the same port with other VNIs.
+        Rule("only nodes may send VXLAN to orch's networks", f"{from_stranger} {VNI} @overlay_vnis drop"),
+        # On a virtual link, one buffer can hold several datagrams, and a rule sees only the first VNI.
+        Rule(
+            "label other VXLAN of strangers, so that routers drop it",
+            f"{from_stranger} meta priority set {STRANGER_PRIORITY}",
+        ),
+    ]
+    if family is IPV4:
+        # Uplinks have route_localnet. IPv6 needs no rule, because the kernel never accepts ::1 from a link.
+        rules.append(
+            Rule(
+                "tasks may not reach the node's loopback services",
+                f"{FROM_ROUTERS} ip daddr {_LOOPBACK[IPV4]} ct state new drop",
+            )
+        )
+    else:
+        # A node sends no extension headers, but its tasks can forge them. Fragments are whole by now.
+        rules.append(
+            Rule(
+                "label VXLAN behind extension headers, so that routers drop it",
+                f"ip6 nexthdr != udp {_TO_OVERLAY_PORT} meta priority set {STRANGER_PRIORITY}",
+            )
+        )
+    return rules
+
+
+def _forward(family: Family) -> list[Rule]:
+    ip = ip_keyword(family)
+    from_stranger = _vxlan_from_stranger(family)
+    rules = [
+        Rule(
+            "once masqueraded, a stranger's VXLAN would pass for this node's", f"{from_stranger} {ip} daddr @peers drop"
+        ),
+        # Nodes have other addresses too, and a router may still guard the previous port.
+        Rule("tasks may not send VXLAN to any address", f"{FROM_ROUTERS} {from_stranger} drop"),
+        Rule("only this node may reach the targets of routes", f"{_to_route_targets(family)} drop"),
+        # This also stops a flow that began while a firewall reload had deleted the table.
+        Rule(
+            "published ports are the only way into a network",
+            f"{TO_ROUTERS} ct direction original ct status & dnat == 0 drop",
+        ),
+        Rule("packets without a connection stay out too", f"{TO_ROUTERS} ct state invalid,untracked drop"),
+        # A task that has sent from the number of a port of the node would get a client's connection in this way.
+        Rule(
+            "a new connection may not pass for a reply",
+            f"{TO_ROUTERS} ct direction reply {TCP_SYN} reject with tcp reset",
+        ),
+        # The translation hides a loopback destination from the kernel's check. The node's own packets do not pass here.
+        Rule(
+            "only this node may reach ports through loopback",
+            f"{TO_ROUTERS} ct original {ip} daddr {_LOOPBACK[family]} drop",
+        ),
+        Rule(
+            "a stranger may not pass for the node or one of its tasks",
+            f"{TO_ROUTERS} {NOT_FROM_ROUTERS} {_from_uplink_pool(family)} drop",
+        ),
+    ]
+    if family is IPV6:  # for IPv4, the kernel checks this
+        rules.append(Rule("a stranger may not use the node's addresses", f"{TO_ROUTERS} fib saddr type local drop"))
+    rules.append(Rule("the operator's own rules", f"jump {limits.USER_CHAIN}"))
+    return rules
+
+
+def _only_own_links() -> list[Rule]:
+    """Returns the end of the forward chain for a host that is not a router."""
+    return [
+        Rule("traffic from tasks", f"{FROM_ROUTERS} accept"),
+        Rule("traffic to tasks", f"{TO_ROUTERS} accept"),
+        Rule("traffic from a playground", f'iifname "{limits.PLAYGROUND_PREFIX}*" accept'),
+        Rule("replies to a playground", f'oifname "{limits.PLAYGROUND_PREFIX}*" ct direction reply accept'),
+        # With br_netfilter, frames that stay on one bridge pass this chain too, although nothing routes them.
+        # nftables cannot compare two links, except through a set.
+        Rule("note the bridge for the next rule", 'meta iifkind "bridge" update @bridges { iifname . iifname }'),
+        Rule("frames that stay on one bridge", "iifname . oifname @bridges accept"),
+        # deploy/uninstall.sh learns from this unconditional drop that forwarding serves only orch.
+        Rule("this host forwards only for orch: see orchd --forwarding", "drop"),
+    ]
+
+
+def _masquerade(family: Family) -> list[Rule]:
+    ip = ip_keyword(family)
+    from_pool = _from_uplink_pool(family)
+    return [
+        Rule("a router cannot reply to a loopback address", f"{TO_ROUTERS} {ip} saddr {_LOOPBACK[family]} masquerade"),
+        Rule(
+            "from a task to a published port: its router would see its own address as the source",
+            f"{TO_ROUTERS} {from_pool} masquerade",
+        ),
+        Rule("tasks leave with the node's address", f"{FROM_ROUTERS} {NOT_TO_ROUTERS} {from_pool} masquerade"),
+    ]
+
+
+def _from_uplink_pool(family: Family) -> str:
+    return f"{ip_keyword(family)} saddr {cidr(UPLINK_POOLS[family])}"
+
+
+def _to_route_targets(family: Family) -> str:
+    return f"{TO_ROUTERS} {ip_keyword(family)} daddr {is_uplink_host(family, ROUTE_HOST)}"
+
+
+def _vxlan_from_stranger(family: Family) -> str:
+    return f"{_TO_OVERLAY_PORT} {ip_keyword(family)} saddr != @peers"

@@ -1,0 +1,101 @@
+"""The sets and maps that the rules consult, and the encoding of their elements.
+
+Elements go to the kernel as bytes, in which each field takes whole 32-bit words.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from orch_network.addresses import Family
+from orch_network.datapath.rules.ruleset import ElementSet, address_type
+
+NODE_PUBLISHED = "published"
+NODE_PUBLISHED_AT = "published_at"
+NODE_PUBLISHED_PORTS = "published_ports"
+NODE_PUBLISHERS = "publishers"
+NODE_HOST_PORTS = "host_ports"
+NODE_ROUTE_USERS = "route_users"
+NODE_PEERS = "peers"
+NODE_OVERLAY_VNIS = "overlay_vnis"
+NODE_OVERLAY_PORTS = "overlay_ports"
+NODE_DATA_PATH_PORTS = "data_path_ports"
+
+ROUTER_BACKENDS = "backends"
+ROUTER_PUBLISHED = "published"
+ROUTER_ROUTES = "routes"
+ROUTER_HAIRPIN = "hairpin"
+
+PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}
+#: The VNI of a VXLAN packet and the zero byte after it (RFC 7348). Older libraries cannot join it with another field.
+VNI = "@th,96,32"
+_PORT = "inet_proto . inet_service"
+
+
+def node_sets(family: Family) -> list[ElementSet]:
+    """Returns the sets of the node's table."""
+    address = address_type(family)
+    return [
+        ElementSet(NODE_PUBLISHED, f"type {_PORT} : {address}", "the router of each port that is published everywhere"),
+        ElementSet(
+            NODE_PUBLISHED_AT, f"type {address} . {_PORT} : {address}", "the router of each port at one address"
+        ),
+        ElementSet(NODE_PUBLISHED_PORTS, f"type {_PORT}", "all published ports, from which tasks may not send"),
+        ElementSet(NODE_PUBLISHERS, f"type {address} . {_PORT}", "the router that may send from each published port"),
+        ElementSet(
+            NODE_HOST_PORTS, f"type {_PORT}", "the ports of the host's servers, and those that several networks publish"
+        ),
+        ElementSet(NODE_ROUTE_USERS, "type uid", "HAProxy's user"),
+        ElementSet(NODE_PEERS, f"type {address}", "the other nodes, which may send VXLAN"),
+        ElementSet(NODE_OVERLAY_VNIS, f"typeof {VNI}", "the VNIs of the unencrypted overlays, times 256"),
+        ElementSet(NODE_OVERLAY_PORTS, f"type {_PORT}", "the ports of the unencrypted overlays"),
+        ElementSet(NODE_DATA_PATH_PORTS, f"type {_PORT}", "the ports of VXLAN and WireGuard"),
+        ElementSet("bridges", "type ifname . ifname", "the bridges in use, each paired with itself", timeout_s=60),
+    ]
+
+
+def router_sets(family: Family) -> list[ElementSet]:
+    """Returns the sets of a router's table."""
+    address = address_type(family)
+    target = f"{address} . inet_service"
+    return [
+        ElementSet(ROUTER_BACKENDS, f"type {address} . mark : {address}", "the task in each slot of a VIP"),
+        ElementSet(ROUTER_PUBLISHED, f"type {_PORT} . mark : {target}", "the task in each slot of a published port"),
+        ElementSet(ROUTER_ROUTES, f"type {_PORT} : {target}", "the task behind each port that HAProxy connects to"),
+        ElementSet(ROUTER_HAIRPIN, f"type {address} . {address}", "the backends, each paired with itself"),
+    ]
+
+
+def port_words_of(key: bytes) -> bytes:
+    """Returns the protocol and port with which a key ends, as ``port_words`` encodes them."""
+    return key[-8:]
+
+
+def port_of(key: bytes) -> int:
+    """Returns the number of the port with which a key ends."""
+    return int.from_bytes(key[-4:-2], "big")
+
+
+def port_words(protocol: str, port: int) -> bytes:
+    """Encodes an ``inet_proto . inet_service`` key."""
+    return bytes((PROTOCOL_NUMBERS[protocol], 0, 0, 0)) + port_word(port)
+
+
+def port_word(port: int) -> bytes:
+    """Encodes a port as a 32-bit word."""
+    return port.to_bytes(2, "big") + b"\0\0"
+
+
+def vni_word(vni: int) -> bytes:
+    """Encodes a VNI as a 32-bit word."""
+    return vni.to_bytes(3, "big") + b"\0"
+
+
+def slot_word(slot: int) -> bytes:
+    """Encodes a slot number as a 32-bit word in host byte order, as ``numgen`` does."""
+    return slot.to_bytes(4, sys.byteorder)
+
+
+def read_slot_word(word: bytes) -> int:
+    """Decodes the result of ``slot_word``."""
+    return int.from_bytes(word, sys.byteorder)

@@ -1,0 +1,37 @@
+"""A task's table, which redirects 127.0.0.11:53 to the DNS server's sockets."""
+
+from __future__ import annotations
+
+from orch_network.datapath.rules.ruleset import DSTNAT, RAW, Rule, Ruleset
+from orch_network.kernel.nftables import Chain, Hook
+from orch_network.limits import DNS_ADDRESS
+
+
+def task_ruleset(udp_port: int, tcp_port: int, *, translate: bool = False) -> Ruleset:
+    """Returns the table for a DNS server at these ports.
+
+    Ports are rewritten statelessly. NAT would make the kernel track all of the task's connections, which costs 20% of
+    its throughput. If the task enables conntrack itself, it sees port 53 in both directions.
+
+    ``translate`` selects NAT instead.
+    """
+    questions = []
+    answers = []
+    for protocol, port in (("udp", udp_port), ("tcp", tcp_port)):
+        redirect = f"dnat to {DNS_ADDRESS}:{port:d}" if translate else f"{protocol} dport set {port:d}"
+        questions.append(
+            Rule("queries go to orch's DNS server", f"ip daddr {DNS_ADDRESS} {protocol} dport 53 {redirect}")
+        )
+        answers.append(
+            Rule(
+                "answers come from port 53", f"ip saddr {DNS_ADDRESS} {protocol} sport {port:d} {protocol} sport set 53"
+            )
+        )
+    if translate:
+        return Ruleset({Chain("output", "nat", Hook.OUTPUT, DSTNAT): questions})
+    return Ruleset(
+        {
+            Chain("questions", "filter", Hook.OUTPUT, DSTNAT): questions,
+            Chain("answers", "filter", Hook.OUTPUT, RAW): answers,
+        }
+    )

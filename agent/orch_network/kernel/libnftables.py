@@ -1,0 +1,66 @@
+"""Runs commands in nft's language through the host's libnftables.
+
+Use it only in a network namespace that orch has just created. The library first parses the sets of all tables in the
+namespace, and trusts what it finds: version 1.0.6 crashes on sets that nft 1.1.3 has made. Any program on the host can
+have such sets, and a task with NET_ADMIN can craft worse ones.
+
+Source: libnftables(3).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+from functools import cache
+
+from orch_kernel import KernelError
+from orch_network.errors import NetworkError
+from orch_network.kernel import netns
+from orch_network.kernel.netlink import NetlinkSocket
+
+_LIBRARY = "libnftables.so.1"
+
+
+@cache
+def load() -> ctypes.CDLL:
+    """Returns the library.
+
+    Raises:
+        NetworkError: The host lacks it.
+    """
+    try:
+        library = ctypes.CDLL(_LIBRARY)
+    except OSError as failure:
+        raise NetworkError(
+            f"cannot set up the firewall rules: {failure}; install nftables (Debian and Ubuntu: apt install nftables)"
+        ) from failure
+    library.nft_ctx_new.restype = ctypes.c_void_p
+    library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
+    return library
+
+
+def run(commands: str, description: str, beside: NetlinkSocket) -> None:
+    """Runs commands as one transaction, in the network namespace of the socket ``beside``.
+
+    Raises:
+        KernelError: The library or the kernel refused a command, and nothing has changed.
+    """
+    library = load()
+    with contextlib.ExitStack() as cleanup:
+        namespaces = cleanup.enter_context(contextlib.closing(netns.Namespaces()))
+        namespace_fd = netns.namespace_of_socket(beside)
+        try:
+            cleanup.enter_context(namespaces.inside(namespace_fd))
+        finally:
+            # This also leaves a descriptor free. The library ends the process if it cannot open its socket.
+            os.close(namespace_fd)
+        # A context's socket and cache belong to one namespace and keep it alive, so each call has its own.
+        context = ctypes.c_void_p(library.nft_ctx_new(0))
+        cleanup.callback(library.nft_ctx_free, context)
+        library.nft_ctx_buffer_error(context)
+        if library.nft_run_cmd_from_buffer(context, commands.encode()) != 0:
+            # The library reports no error number. Of its message, only the first line is reliable.
+            errors = library.nft_ctx_get_error_buffer(context).decode(errors="replace")
+            raise KernelError(description, errno.EIO, reason=errors.partition("\n")[0])
