@@ -62,7 +62,8 @@ class _Completion:
 
 
 async def _execute_batch(call: object, operations: object, loop: asyncio.AbstractEventLoop) -> None:
-    batch, outcome = _grpc_execute_batch(call, operations, loop), loop.create_future()
+    batch = _grpc_execute_batch(call, operations, loop)
+    outcome = loop.create_future()
     # Up to its only `await`, the coroutine asks the loop for one future. Nothing else runs on the loop meanwhile.
     vars(loop)["create_future"] = partial(_Completion, batch, outcome)
     try:

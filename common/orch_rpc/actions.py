@@ -138,7 +138,8 @@ def task_action(start: control.ExecStart, task: Task | None = None, hostname: st
     elif kind == "kill" and call.kill.stop:
         verb = "stop"
     elif kind == "port_forward":
-        verb = f"connect to port {port} of" if (port := call.port_forward.port) else "start forwarding ports to"
+        port = call.port_forward.port
+        verb = f"connect to port {port} of" if port else "start forwarding ports to"
     elif kind == "image_commit":
         verb = f"commit {call.image_commit.reference or 'an image'} from"
     if task is None:
@@ -170,7 +171,9 @@ def _name(item: Any) -> str:
 
 def _on_object(verb: str, kind: types.ObjectKind.ValueType, reference: str, item: Any) -> AuditAction:
     is_container = isinstance(item, Service) and item.spec.task.HasField("standalone")
-    subject = f"{'container' if is_container else kind_name(kind)} {reference if item is None else _name(item)}".strip()
+    noun = "container" if is_container else kind_name(kind)
+    name = reference if item is None else _name(item)
+    subject = f"{noun} {name}".strip()
     return AuditAction(f"{verb} {subject}", subject, "" if item is None else item.id)
 
 
@@ -181,7 +184,8 @@ def get(request: control.GetRequest, find: Finder) -> AuditAction:
 
 def create(request: control.CreateRequest, _find: Finder) -> AuditAction:
     """Describes the creation of an object."""
-    if (kind := request.spec.WhichOneof("spec")) is None:
+    kind = request.spec.WhichOneof("spec")
+    if kind is None:
         return AuditAction("create an object")
     noun = "container" if request.spec.service.task.HasField("standalone") else kind
     subject = f"{noun} {getattr(request.spec, kind).annotations.name}"
@@ -191,7 +195,8 @@ def create(request: control.CreateRequest, _find: Finder) -> AuditAction:
 def remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
     """Describes the removal of an object."""
     verb = "remove the container of" if request.container_only else "remove"
-    verb += " the anonymous volumes and" if request.volumes else ""
+    if request.volumes:
+        verb += " the anonymous volumes and"
     if request.rejoin and request.kind == types.OBJECT_KIND_NODE:
         verb = "revoke the certificate and keep the place of"
     return _on_object(verb, request.kind, request.reference, find(request.kind, request.reference))
@@ -199,10 +204,13 @@ def remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
 
 def apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
     """Describes a stack's deploy or rollback."""
-    subject, number = f"stack {request.spec.name}", request.rollback.to_version
+    subject = f"stack {request.spec.name}"
+    number = request.rollback.to_version
     if not request.HasField("rollback"):
         return AuditAction(f"deploy {subject}", subject)
-    return AuditAction(f"roll back {subject}" + f" to version {number}" * bool(number), subject)
+    if number:
+        return AuditAction(f"roll back {subject} to version {number}", subject)
+    return AuditAction(f"roll back {subject}", subject)
 
 
 def update(request: control.UpdateRequest, find: Finder) -> AuditAction:
@@ -236,13 +244,15 @@ def _node_change(node: Node, spec: specs.NodeSpec) -> str:
         verbs.append(_ROLE_VERBS[spec.desired_role])
     if "availability" in changed:
         verbs.append(_AVAILABILITY_VERBS.get(spec.availability, "activate"))
-    if others := _setting_names([field for field in changed if field not in ("desired_role", "availability")]):
+    others = _setting_names([field for field in changed if field not in ("desired_role", "availability")])
+    if others:
         verbs.append(f"change the {others} of")
     return f"{' and '.join(verbs)} {_name(node)}" if verbs else ""
 
 
 def _service_change(old: specs.ServiceSpec, new: specs.ServiceSpec) -> str:
-    changed, name = _changed_fields(old, new), old.annotations.name
+    changed = _changed_fields(old, new)
+    name = old.annotations.name
     if "standalone_state" in changed and new.standalone_state in _CONTAINER_VERBS:
         return f"{_CONTAINER_VERBS[new.standalone_state]} container {name}"
     if new.annotations.name != name and old.task.HasField("standalone"):
@@ -279,7 +289,8 @@ def set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
     changes = []
     for name in _changed_fields(old, new):
         if name in ("privileges", "domains", "networks", "constraints"):
-            before, after = set(getattr(old, name)), set(getattr(new, name))
+            before = set(getattr(old, name))
+            after = set(getattr(new, name))
             changes += [f"add {item}" for item in sorted(after - before)]
             changes += [f"remove {item}" for item in sorted(before - after)]
         elif name == "ports":
@@ -303,9 +314,9 @@ def logs(request: control.LogsRequest, _find: Finder) -> AuditAction:
 
 def _on_node(call: Any, reference: str, find: Finder, default: str) -> AuditAction:
     node = find(types.OBJECT_KIND_NODE, reference) if reference else None
-    return (
-        node_call_action(call, reference or default) if node is None else node_call_action(call, _name(node), node.id)
-    )
+    if node is None:
+        return node_call_action(call, reference or default)
+    return node_call_action(call, _name(node), node.id)
 
 
 def transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> AuditAction:
@@ -313,9 +324,15 @@ def transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> Au
     start = request.start
     if start.kind == start.KIND_EVACUATE:
         return AuditAction(f"move the volumes of {start.source}", f"node {start.source}")
-    nodes = "".join(f" {word} {node}" for word, node in (("from", start.source), ("to", start.target)) if node)
     subject = f"volume {start.name}".strip()
-    return AuditAction(f"{transfer_name(start)} {subject}{nodes}{' by force' * start.force}", subject)
+    text = f"{transfer_name(start)} {subject}"
+    if start.source:
+        text += f" from {start.source}"
+    if start.target:
+        text += f" to {start.target}"
+    if start.force:
+        text += " by force"
+    return AuditAction(text, subject)
 
 
 def on_named_node(text: str) -> Describer:
@@ -352,7 +369,8 @@ def migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
 
 def remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAction:
     """Describes the removal of a registry login."""
-    kind, subject = request.WhichOneof("owner"), f"registry {request.registry}"
+    kind = request.WhichOneof("owner")
+    subject = f"registry {request.registry}"
     owner = f"{kind} {getattr(request, kind)}" if kind else "the cluster"
     return AuditAction(f"remove the login of {owner} for {subject}", subject)
 

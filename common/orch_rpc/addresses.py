@@ -77,10 +77,12 @@ def parse_address(text: str, what: str = "the manager address") -> Address:
 
 
 def _split(text: str) -> tuple[str, str]:
+    """Returns the host and the port. Both are empty if the text is malformed."""
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")
-        return (host, rest[1:]) if closed and (not rest or rest.startswith(":")) else ("", "")
-    if text.count(":") > 1:
+        is_well_formed = closed and (not rest or rest.startswith(":"))
+        return (host, rest[1:]) if is_well_formed else ("", "")
+    if text.count(":") > 1:  # an IPv6 address needs brackets to have a port
         return text, ""
     host, separator, port = text.partition(":")
     return (host, port) if port or not separator else ("", "")

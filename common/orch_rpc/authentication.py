@@ -42,8 +42,9 @@ def caller_of(context: Any) -> Caller:
     metadata = context.invocation_metadata() or ()
     if users := [value for key, value in metadata if key == ACT_AS_KEY]:
         peer = _acting_user(users, peer)
-    if peer.kind is CallerKind.LOCAL and (login := next((value for key, value in metadata if key == LOGIN_KEY), b"")):
-        peer = replace(peer, login=login[:_MAX_LOGIN_BYTES].decode(errors="replace"))
+    logins = [value for key, value in metadata if key == LOGIN_KEY]
+    if peer.kind is CallerKind.LOCAL and logins:
+        peer = replace(peer, login=logins[0][:_MAX_LOGIN_BYTES].decode(errors="replace"))
     if any(key == PAGE_KEY for key, _ in metadata):
         peer = replace(peer, address=page_address(peer.address))
     forwarded = [value for key, value in metadata if key == FORWARDED_CALLER_KEY]
@@ -70,7 +71,9 @@ def _acting_user(values: list[bytes], peer: Caller) -> Caller:
             what, f"{peer} is not connected to the manager's Unix socket", denial=Denial.IMPERSONATION
         )
     user = _parse_caller(values, peer)
-    if user.kind is not CallerKind.USER or not user.id or (user.team and user.user_role is UserRole.ADMIN):
+    is_named_user = user.kind is CallerKind.USER and user.id
+    is_admin_in_team = user.team and user.user_role is UserRole.ADMIN
+    if not is_named_user or is_admin_in_team:
         raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot be in a team")
     return replace(user, address=user.address or peer.address)
 
@@ -128,19 +131,19 @@ def _parse_caller(values: list[bytes], manager: Caller) -> Caller:
     if len(values) != 1 or len(values[0]) > _MAX_FORWARDED_BYTES:
         raise refused
     try:
-        read = json.loads(values[0])
-        role = read["role"]
+        fields = json.loads(values[0])
+        role = fields["role"]
         caller = Caller(
-            kind=CallerKind(read["kind"]),
-            id=str(read["id"]),
-            cluster_id=str(read["cluster"]),
+            kind=CallerKind(fields["kind"]),
+            id=str(fields["id"]),
+            cluster_id=str(fields["cluster"]),
             user_role=UserRole(role) if role else None,
-            team=str(read["prefix"]),
-            not_after_unix_ms=int(read["not_after"]),
-            address=str(read["address"]),
-            serial=str(read["serial"]),
-            issuer_key_id=str(read["issuer"]),
-            login=str(read["login"]),
+            team=str(fields["prefix"]),
+            not_after_unix_ms=int(fields["not_after"]),
+            address=str(fields["address"]),
+            serial=str(fields["serial"]),
+            issuer_key_id=str(fields["issuer"]),
+            login=str(fields["login"]),
         )
     except (ValueError, KeyError, TypeError) as error:
         raise refused from error

@@ -238,7 +238,7 @@ class _Guard:
         self._behaviour = behaviour
         self._parse = partial(parse_request, method.name, request_type)
         self._many_requests = many_requests
-        self._writes = method.writes
+        self._is_audited = method.writes
         self._has_started = False
         self._started_s = time.monotonic()
         self._denial: OrchError | None = None
@@ -324,7 +324,9 @@ class _Guard:
                     if self._has_request:
                         self._check_request(call.caller, message)
                     else:
-                        self._request, self._has_request = message, True
+                        self._request = message
+                        self._has_request = True
+                        # Only the first message names objects that must be looked up.
                         await self._policy.run_lookups(partial(self._check_request, call.caller, message))
                     self._check_caller(call.caller)
             except OrchError as error:
@@ -340,20 +342,11 @@ class _Guard:
         call = Call(self._method.name, ANONYMOUS)
         _current.set(call)
         try:
-            call.caller = peer = peer_of(context)  # named in the audit log if it tries to impersonate someone
-            call.caller = caller_of(context)
-            if not self._method.long_lived:
-                await self._policy.admit_certificate(peer)
-                await self._policy.admit_certificate(call.caller)
-            self._check_caller(call.caller)
-            if call.caller.team:
-                call.caller = replace(call.caller, team=self._policy.resolve_team(call.caller))
-            elif call.caller.user_role is UserRole.DEPLOY:
-                raise without_team(call.caller)
-            _require_member(call.caller, self._method.callers)
+            await self._admit_caller(call, context)
         except OrchError as error:
-            self._writes = True  # denied reads are audited too
+            self._is_audited = True  # denied reads are audited too
             try:
+                # The request is read only so that the record can name its object.
                 with contextlib.suppress(InvalidArgument):
                     first = await wait_for_first_request(data) if self._many_requests else data
                     self._request = await self._parse(first or b"")
@@ -366,8 +359,8 @@ class _Guard:
         try:
             self._request = request = await self._parse(data)
             if self._method.is_write is not None:
-                self._writes = self._method.is_write(request)
-            if self._writes or call.caller.user_role is UserRole.DEPLOY:
+                self._is_audited = self._method.is_write(request)
+            if self._is_audited or call.caller.user_role is UserRole.DEPLOY:
                 await self._policy.run_lookups(partial(self._describe_and_check, call))
                 self._check_caller(call.caller)  # it may have been removed while the call waited for its turn
             else:
@@ -377,11 +370,26 @@ class _Guard:
             raise
         return call, request
 
+    async def _admit_caller(self, call: Call, context: Any) -> None:
+        """Checks who calls. `call.caller` follows each step, so that the audit record of a denial names the culprit."""
+        peer = peer_of(context)
+        call.caller = peer  # in case it tries to impersonate someone
+        call.caller = caller_of(context)
+        if not self._method.long_lived:
+            await self._policy.admit_certificate(peer)
+            await self._policy.admit_certificate(call.caller)
+        self._check_caller(call.caller)
+        if call.caller.team:
+            call.caller = replace(call.caller, team=self._policy.resolve_team(call.caller))
+        elif call.caller.user_role is UserRole.DEPLOY:
+            raise without_team(call.caller)
+        _require_member(call.caller, self._method.callers)
+
     def _describe(self, call: Call) -> None:
         call.action = self._action(call)
 
     def _describe_and_check(self, call: Call) -> None:
-        if self._writes:
+        if self._is_audited:
             self._describe(call)  # before the handler changes or removes the object
         self._check_request(call.caller, self._request)
 
@@ -389,7 +397,8 @@ class _Guard:
         """Rejects foreign, expired and revoked certificates, and those of demoted managers."""
         policy = self._policy
         what = f"cannot accept calls from {caller}"
-        if caller.cluster_id and policy.cluster_id and caller.cluster_id != policy.cluster_id:
+        has_both_ids = caller.cluster_id and policy.cluster_id
+        if has_both_ids and caller.cluster_id != policy.cluster_id:
             raise Unauthenticated(
                 what,
                 f"its certificate belongs to cluster {caller.cluster_id}, but this is cluster {policy.cluster_id}",
@@ -404,20 +413,24 @@ class _Guard:
             )
         if caller.kind is CallerKind.USER:
             policy.check_certificate(caller)
-        for node_id in filter(None, (caller.id if caller.is_node else "", caller.forwarded_by)):
-            if policy.is_removed(node_id):
+        own_node_id = caller.id if caller.is_node else ""
+        for node_id in (own_node_id, caller.forwarded_by):
+            if node_id and policy.is_removed(node_id):
                 advice = "to add it again, run orch cluster leave on that host, then join with a token"
                 raise Unauthenticated(
                     what, f"node {node_id} was removed from the cluster", advice, denial=Denial.REVOKED
                 )
         manager_id = caller.forwarded_by or (caller.id if caller.kind is CallerKind.MANAGER else "")
-        if manager_id and not self._method.name.startswith("Raft/") and policy.is_demoted(manager_id):
+        # Raft checks its own membership, and a follower may not know about a promotion yet.
+        needs_manager_role = manager_id and not self._method.name.startswith("Raft/")
+        if needs_manager_role and policy.is_demoted(manager_id):
             # Nothing has changed, so the client can safely retry with another manager.
             raise Unavailable(what, f"node {manager_id} is no longer a manager", "try another manager")
 
     def _check_request(self, caller: Caller, request: Any) -> None:
         """Checks a request, or one message of a stream, against the table and the caller's scope."""
-        if (variants := self._method.variants) is not None:
+        variants = self._method.variants
+        if variants is not None:
             _require_member(caller, variants(request))
         if caller.team:
             self._policy.check_scope(caller, self._method.name, request)
@@ -427,8 +440,8 @@ class _Guard:
         kind = output.WhichOneof("output")
         if kind in ("result", "error"):
             self._audit(call, from_call_error(output.error.code, output.error.message) if kind == "error" else None)
-            self._writes = False  # the client may now hang up, which is not a cancellation
-        elif self._writes and not self._has_started:
+            self._is_audited = False  # the client may now hang up, which is not a cancellation
+        elif self._is_audited and not self._has_started:
             self._has_started = True
             self._policy.audit(AuditEntry(call.method, call.caller, self._action(call), "STARTED"))
 
@@ -436,7 +449,7 @@ class _Guard:
         return call.action or self._method.describe(self._request, self._policy.find)
 
     def _audit(self, call: Call, error: BaseException | None = None) -> None:
-        if self._writes or (isinstance(error, OrchError) and error.denial):
+        if self._is_audited or (isinstance(error, OrchError) and error.denial):
             entry = entry_for(call.method, call.caller, self._action(call), error)
             duration_s = time.monotonic() - self._started_s
             self._policy.audit(replace(entry, privileges=call.privileges, duration_s=duration_s))

@@ -20,7 +20,8 @@ def by_size(
         size_bytes = size_of(item)
         if batch and total_bytes + size_bytes > limit_bytes:
             yield batch
-            batch, total_bytes = [], 0
+            batch = []
+            total_bytes = 0
         batch.append(item)
         total_bytes += size_bytes
     if batch:
@@ -36,6 +37,7 @@ def log_batches(lines: Iterable[LogLine]) -> Iterator[LogLines]:
         size += len(line.line)
         if len(batch) == _BATCH_LINES or size >= defaults.LOG_BATCH_BYTES:
             yield LogLines(lines=batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield LogLines(lines=batch)

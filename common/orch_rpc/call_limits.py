@@ -125,15 +125,19 @@ class CallLimits(Interceptor):
     async def _admitted(self, call: _Call, requests: Any, context: Any) -> AsyncIterator[Any]:
         """Counts a call while it runs, and yields the request or requests for its handler."""
         peer = parse_peer(context.peer())
-        call.caller, call.host = peer_of(context), peer[0]
-        owner, streams = call.owner, call.handler.request_streaming
+        call.caller = peer_of(context)
+        call.host = peer[0]
+        owner = call.owner
+        streams = call.handler.request_streaming
         if call.host and call.caller.id:
             self._authenticated(peer, owner, call.caller)
         if call.caller.kind in (CallerKind.LOCAL, CallerKind.MANAGER):
             yield requests if streams else call.parse(await _read(call, context))
             return
         call.is_denied = not category_of(call.caller) & method_at(call.path).callers
-        usage = self._usage.get(owner) or self._usage.setdefault(owner, _Usage())
+        if owner not in self._usage:
+            self._usage[owner] = _Usage()
+        usage = self._usage[owner]
         if usage.calls >= defaults.CALLS_PER_CERTIFICATE:
             self._refuse(call, Unavailable(call.what, f"{owner} has {usage.calls} open calls", "close some of them"))
         usage.calls += 1
@@ -166,7 +170,8 @@ class CallLimits(Interceptor):
         return data
 
     async def _check_rate(self, call: _Call) -> None:
-        key, now_s = (call.owner, call.path), time.monotonic()
+        key = (call.owner, call.path)
+        now_s = time.monotonic()
         if self._rate.delay_s(key, now_s):
             await asyncio.sleep(_REFUSAL_DELAY_S)
             self._refuse(call, Unavailable(call.what, f"{call.owner} calls too often", "try again in a few seconds"))
@@ -174,7 +179,8 @@ class CallLimits(Interceptor):
             self._rate.charge(key, now_s, _RELAY_COST if call.is_relay else 1)
 
     def _refuse(self, call: _Call, error: OrchError) -> NoReturn:
-        if not self._reports.delay_s(call.owner, now_s := time.monotonic()):
+        now_s = time.monotonic()
+        if not self._reports.delay_s(call.owner, now_s):
             self._reports.charge(call.owner, now_s)
             record_refusal(
                 call.method, call.caller, AuditAction("send too many, too large or too slow requests"), Denial.LIMIT

@@ -89,7 +89,10 @@ class Caller:
         return self.kind in (CallerKind.MANAGER, CallerKind.WORKER)
 
     def may_see(self, owner: str) -> bool:
-        """Returns whether the caller may read the objects of a team, or with "" those of the administrators."""
+        """Returns whether the caller may read the objects of a team, or with "" those of the administrators.
+
+        Managers and agents both find a task only by this rule, so it also decides whose tasks a deployer may enter.
+        """
         return self.team in ("", owner)
 
     @property
@@ -106,7 +109,7 @@ class Caller:
             "id": self.id,
             "cluster": self.cluster_id,
             "role": self.user_role or "",
-            "prefix": self.team,
+            "prefix": self.team,  # the key that managers of 0.1.0 read
             "not_after": self.not_after_unix_ms,
             "address": self.address,
             "serial": self.serial,

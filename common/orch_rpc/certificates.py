@@ -190,7 +190,8 @@ class Authority:
         Raises:
             InvalidArgument: a host is neither an IP address nor a DNS name, or could pass for a manager's API.
         """
-        subject, names = _name((NameOID.COMMON_NAME, "orch gateway")), [_host_name(host) for host in hosts]
+        subject = _name((NameOID.COMMON_NAME, "orch gateway"))
+        names = [_host_name(host) for host in hosts]
         usages = [ExtendedKeyUsageOID.SERVER_AUTH]
         return self._sign(request_pem, subject, names, usages, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms)
 
@@ -448,10 +449,7 @@ def bundle_digest(bundle_pem: bytes) -> str:
 def subject_and_key(certificate_pem: bytes) -> tuple[bytes, bytes]:
     """Returns the subject and the public key of the first certificate, both in DER."""
     certificate = parse(certificate_pem)
-    key_format = serialization.PublicFormat.SubjectPublicKeyInfo
-    return certificate.subject.public_bytes(), certificate.public_key().public_bytes(
-        serialization.Encoding.DER, key_format
-    )
+    return certificate.subject.public_bytes(), _public_bytes(certificate.public_key())
 
 
 def first(bundle_pem: bytes) -> bytes:

@@ -93,7 +93,8 @@ def excess(
         elif counts[key] > defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS + awaited or now_s >= connection.deadline_s:
             closing.append(connection)
         else:
-            anonymous.append(((key not in known_hosts, counts[key]), connection))
+            rank = (key not in known_hosts, counts[key])  # the lowest ones are kept
+            anonymous.append((rank, connection))
     anonymous.sort(key=lambda item: item[0])
     return closing + [connection for _, connection in anonymous[defaults.ANONYMOUS_CONNECTIONS + awaited :]]
 
@@ -181,8 +182,11 @@ class ConnectionLimiter:
         for connection in connections:
             connection.owner, _ = self._owners.get(connection.peer, ("", None))
         connected = {owner for owner, caller in self._owners.values() if caller.is_node}
-        if closing := excess(connections, self._known_hosts, now_s, max(0, self._nodes() - len(connected))):
+        awaited = max(0, self._nodes() - len(connected))
+        closing = excess(connections, self._known_hosts, now_s, awaited)
+        if closing:
             await self._loop.run_in_executor(_THREAD, self._close, closing)
+        # An anonymous connection that has only timed out was not one too many.
         hosts = Counter(
             connection.peer[0] for connection in closing if connection.owner or now_s < connection.deadline_s
         )

@@ -191,6 +191,14 @@ def _from_parts(kind: type[OrchError], details: str) -> OrchError:
     return kind(what, why, advice)
 
 
+def is_from_orch(details: str) -> bool:
+    """Returns whether the details of a status have the lines of `OrchError.to_details`.
+
+    Nothing else tells an orch server's UNAVAILABLE from the one that gRPC reports for a broken connection.
+    """
+    return "\n" in details
+
+
 def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError:
     """Converts a gRPC status to an error.
 
@@ -200,7 +208,7 @@ def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError
         doing: the attempted action, such as "list the services". Used if the details do not come from orch.
     """
     kind = _BY_NAME.get(code.name, Internal)
-    if "\n" in details or not doing:
+    if is_from_orch(details) or not doing:
         return _from_parts(kind, details or code.name.lower().replace("_", " "))
     if kind is Unavailable:
         explanation = explain_connection(details)

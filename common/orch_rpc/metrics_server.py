@@ -69,7 +69,8 @@ class LoopCollector(Collector):
     """
 
     def __init__(self, collector: Collector, more: Callable[[], Awaitable[list[Metric]]] | None = None) -> None:
-        self._collector, self._more = collector, more
+        self._collector = collector
+        self._more = more
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._latest: Future[list[Metric]] | None = None
@@ -82,7 +83,10 @@ class LoopCollector(Collector):
         return self._latest.result(SCRAPE_WAIT_S)
 
     async def _collect(self) -> list[Metric]:
-        return [*self._collector.collect(), *(await self._more() if self._more else ())]
+        metrics = list(self._collector.collect())
+        if self._more:
+            metrics += await self._more()
+        return metrics
 
 
 def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:

@@ -75,7 +75,8 @@ class _ErrorMapper:
         self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]
     ) -> Any:
         """Runs a coroutine handler, which returns one response or writes a stream through the context."""
-        started, code = time.monotonic(), "OK"
+        started = time.monotonic()
+        code = "OK"
         try:
             return await behaviour(request, context)
         except grpc.aio.AbortError:
@@ -97,7 +98,8 @@ class _ErrorMapper:
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> AsyncIterator[Any]:
         """Runs a handler that is an asynchronous generator."""
-        started, code = time.monotonic(), "OK"
+        started = time.monotonic()
+        code = "OK"
         responses = behaviour(request, context)
         try:
             async for response in responses:
@@ -206,9 +208,11 @@ def new_server(
         max_request_bytes: the maximum size of a request message.
         keepalive_ms: how long a connection may be silent before the server pings its peer.
     """
-    streams = [("grpc.max_concurrent_streams", calls_per_connection)] if calls_per_connection else []
-    own = [*streams, ("grpc.max_receive_message_length", max_request_bytes), ("grpc.keepalive_time_ms", keepalive_ms)]
-    options = dict([*_SERVER_OPTIONS, *own])
+    options = dict(_SERVER_OPTIONS)
+    options["grpc.max_receive_message_length"] = max_request_bytes
+    options["grpc.keepalive_time_ms"] = keepalive_ms
+    if calls_per_connection:
+        options["grpc.max_concurrent_streams"] = calls_per_connection
     return grpc.aio.server(interceptors=[ErrorInterceptor(observer), *interceptors], options=list(options.items()))
 
 
@@ -236,7 +240,8 @@ def bind_tls(server: grpc.aio.Server, address: Address, credentials: grpc.Server
     try:
         port = server.add_secure_port(str(address), credentials)
     except RuntimeError as error:
-        port, why = 0, str(error)
+        port = 0
+        why = str(error)
     else:
         why = "the port is in use, or the address does not belong to this host"
     if not port:

@@ -32,7 +32,8 @@ def parse_ssh_url(url: str) -> tuple[list[str], str]:
     Raises:
         InvalidArgument: the address is not valid.
     """
-    if (match := _URL.fullmatch(url)) is None:
+    match = _URL.fullmatch(url)
+    if match is None:
         raise InvalidArgument(f"{url!r} is not a valid ssh address", "", "use ssh://[USER@]HOST[:PORT]")
     options = [f"{flag}{match[part]}" for flag, part in (("-l", "user"), ("-p", "port")) if match[part]]
     return [*_OPTIONS, *options, "--", match["host"] or match["ipv6"]], match["path"] or ""

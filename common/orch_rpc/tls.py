@@ -204,6 +204,7 @@ async def fetch_root(address: Address, root_digest: str) -> bytes:
     try:
         root_pem = await _ask_for_root(address, presented, root_digest)
     except Unavailable:
+        # The manager may have renewed its certificate between the two connections.
         renewed = await asyncio.to_thread(_server_certificate, address.for_joining, what)
         if renewed == presented:
             raise

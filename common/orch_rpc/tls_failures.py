@@ -59,7 +59,8 @@ def explain_connection(details: str) -> tuple[str, str] | None:
     Args:
         details: the text of an UNAVAILABLE status.
     """
-    if "failed to connect to all addresses" not in details or not ("ipv4:" in details or "ipv6:" in details):
+    is_tcp = "ipv4:" in details or "ipv6:" in details
+    if not is_tcp or "failed to connect to all addresses" not in details:
         return None
     return next((explanation for words, explanation in _REASONS if words in details), None)
 

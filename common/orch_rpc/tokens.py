@@ -52,8 +52,8 @@ def parse_token(text: str) -> JoinToken:
         InvalidArgument: the token is malformed. The message never includes the token.
     """
     match = _FORM.fullmatch(text.strip())
-    digest = int(match.group(1), 36) if match is not None else 1 << _DIGEST_BITS
-    if match is None or digest >> _DIGEST_BITS:
+    digest = int(match.group(1), 36) if match else 0
+    if match is None or digest.bit_length() > _DIGEST_BITS:
         raise InvalidArgument(
             "cannot use the join token",
             f"it does not have the form {_PREFIX}-…-… (it may have been truncated when copied)",

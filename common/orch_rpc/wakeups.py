@@ -33,6 +33,7 @@ def merge_wakeups() -> None:
 
 def _read_all(source: socket.socket, reader: Callable[[], object]) -> None:
     with suppress(BlockingIOError):  # the loops of other threads share the socket
-        if extra := len(source.recv(4096, socket.MSG_PEEK)) - 1:
+        extra = len(source.recv(4096, socket.MSG_PEEK)) - 1  # gRPC's reader takes the last byte
+        if extra:
             source.recv(extra)
         reader()

@@ -67,7 +67,8 @@ async def change_key(store: Store, action: UnlockKeyAction.ValueType) -> bytes:
         InvalidArgument: the request names no action.
         FailedPrecondition: there is no key to rotate.
     """
-    what, new = "cannot change the unlock key", secrets.token_bytes(KEY_BYTES)
+    what = "cannot change the unlock key"
+    new = secrets.token_bytes(KEY_BYTES)
     if action not in (UNLOCK_KEY_ACTION_LOCK, UNLOCK_KEY_ACTION_ROTATE, UNLOCK_KEY_ACTION_DISABLE):
         raise InvalidArgument(what, "the request names no action")
 

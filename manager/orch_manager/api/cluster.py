@@ -86,7 +86,8 @@ class ClusterApi:
     async def info(self, *, stale: bool, all_managers: bool = False) -> control.ClusterInfoResponse:
         """Returns the status of the cluster, with this manager's view of etcd if the caller may see it."""
         response = await self._cluster_view(stale=stale)
-        status, caller = self._store.engine.status(), current_call().caller
+        status = self._store.engine.status()
+        caller = current_call().caller
         response.team = caller.team
         response.engine = "embedded" if status.datastore is None else "etcd"
         if status.datastore is None:
@@ -107,7 +108,8 @@ class ClusterApi:
 
     async def leader_view(self) -> control.ClusterInfoResponse:
         """Returns the cluster's information as this manager, the leader, sees it."""
-        status, now_ms = self._store.engine.status(), self._clock.unix_ms()
+        status = self._store.engine.status()
+        now_ms = self._clock.unix_ms()
         info = self._managers_view()
         if status.datastore is not None:
             info.datastore.CopyFrom(datastore_health.describe(status.datastore, status.problem, now_ms))
@@ -124,7 +126,8 @@ class ClusterApi:
             try:
                 return (await peers.cluster_info(address)).datastore.findings
             except OrchError:
-                what, advice = "the manager does not answer", "check orchd and its log on that host"
+                what = "the manager does not answer"
+                advice = "check orchd and its log on that host"
                 return [control.DatastoreFinding(subject="manager", what=what, advice=advice)]
 
         if peers is None:
@@ -133,7 +136,8 @@ class ClusterApi:
         answers = await asyncio.gather(*(ask(peers, member.address) for member in others))
         for member, answer in zip(others, answers, strict=True):
             for found in answer:
-                if (same := next((each for each in findings if each.what == found.what), None)) is None:
+                same = next((each for each in findings if each.what == found.what), None)
+                if same is None:
                     same = findings.add(subject=found.subject, what=found.what, advice=found.advice, note=found.note)
                 same.managers.append(names[member.node_id])
 
@@ -193,6 +197,7 @@ class ClusterApi:
             if item.is_leader:
                 response.leader_node_id = member.node_id
         if not response.leader_node_id:
+            # At least 1, because 0 would mean that there is a leader.
             response.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
             response.no_leader_reason, response.no_leader_advice = self._leader.no_leader_reason(current_call().caller)
             response.tolerates = 0
@@ -216,11 +221,9 @@ class ClusterApi:
             copy.state = known_state(copy)
         volumes = sorted({copy.volume for copy in response.left_behind_volumes})
         response.volumes_without_usable_copy.extend(name for name in volumes if not has_usable_copy(self._store, name))
-        response.warnings.extend(
-            f"{node.description.hostname} cannot start tasks: {problems}"
-            for node in nodes
-            if (problems := node_problems(node))
-        )
+        for node in nodes:
+            if problems := node_problems(node):
+                response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")
         if is_admin(current_call().caller) and is_converted(response.cluster):
             response.upgrade_findings.extend(islice(upgrade_findings(self._store), _UPGRADE_FINDINGS))
         response.nodes_by_state.update(Counter(node_status(node) for node in nodes))

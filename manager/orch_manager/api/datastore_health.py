@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Final
 
@@ -59,7 +60,8 @@ def _space(info: DatastoreInfo) -> Iterator[DatastoreFinding]:
         yield DatastoreFinding(subject="space", what=what, advice=_FREE_SPACE)
         return
     shares = [each.size_bytes / each.quota_bytes for each in info.endpoints if each.quota_bytes and each.size_bytes]
-    if (percent := 100 * max(shares, default=0)) > defaults.DATASTORE_SPACE_WARNING_PERCENT:
+    percent = 100 * max(shares, default=0)
+    if percent > defaults.DATASTORE_SPACE_WARNING_PERCENT:
         what = f"etcd has used {percent:.0f} % of its space, and refuses all changes when it is full"
         yield DatastoreFinding(subject="space", what=what, advice=_FREE_SPACE)
     elif not shares and not all(each.problem for each in info.endpoints):
@@ -72,17 +74,16 @@ def _members(info: DatastoreInfo, status: DatastoreStatus) -> Iterator[Datastore
     failed = [each for each in status.endpoints if each.problem]
     for lost in failed:
         yield DatastoreFinding(subject="member", what=f"etcd at {lost.url} {lost.problem}", advice=lost.advice)
-    if info.members and not info.tolerates and len(failed) < len(info.endpoints):
+    is_working = info.members and len(failed) < len(info.endpoints)
+    if is_working and not info.tolerates:
         if failed:
             advice = "bring the failed members back, or replace them with `etcdctl member remove` and `member add`"
         elif len(info.endpoints) < info.members:
             advice = f"list all {info.members} members with `orch cluster migrate --datastore URL,URL,...`"
         else:
             advice = "run three members, and list them with `orch cluster migrate --datastore URL,URL,URL`"
-        what = "the cluster cannot tolerate the failure of another etcd member"
-        yield DatastoreFinding(
-            subject="tolerance", what=what if failed else what.replace("another", "an"), advice=advice
-        )
+        what = f"the cluster cannot tolerate the failure of {'another' if failed else 'an'} etcd member"
+        yield DatastoreFinding(subject="tolerance", what=what, advice=advice)
     for each in info.endpoints:
         if each.latency_us > defaults.DATASTORE_SLOW_MS * 1000:
             what = f"etcd at {each.url} took more than {defaults.DATASTORE_SLOW_MS} ms to answer"
@@ -100,7 +101,7 @@ def _security(info: DatastoreInfo, now_ms: int) -> Iterator[DatastoreFinding]:
         yield DatastoreFinding(subject="tls", what=what, advice=advice)
     left_ms = info.certificate_expiry_unix_ms - now_ms
     if info.certificate_expiry_unix_ms and left_ms < defaults.DATASTORE_CERTIFICATE_WARNING_MS:
-        days = -(-left_ms // _DAY_MS)
+        days = math.ceil(left_ms / _DAY_MS)
         when = "has expired" if left_ms <= 0 else f"expires within {counted(days, 'day')}"
         advice = "replace the certificate and key files on the manager's host; the manager reads them again by itself"
         yield DatastoreFinding(subject="certificate", what=f"the client certificate for etcd {when}", advice=advice)

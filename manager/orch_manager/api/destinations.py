@@ -35,7 +35,9 @@ class DestinationApi:
     """The handler for requests about destinations. It runs on the leader."""
 
     def __init__(self, store: Store, notifier: Notifier, ids: IdSource) -> None:
-        self._store, self._notifier, self._ids = store, notifier, ids
+        self._store = store
+        self._notifier = notifier
+        self._ids = ids
 
     async def add(self, request: AddDestinationRequest) -> Destination:
         """Checks a URL without contacting it, and stores it.
@@ -51,9 +53,12 @@ class DestinationApi:
         scheme, masked = _scheme_and_mask(url)
         if request.heartbeat and scheme not in _WEB:
             raise InvalidArgument(_ADD, "a heartbeat needs an http or https URL", "use the URL that your monitor shows")
-        if scheme not in _WEB and (reason := await self._notifier.run_sender("check", url, Notification())):
-            raise InvalidArgument(_ADD, f"the URL cannot be used: {reason}", _URL_ADVICE)
-        kind = "heartbeat" if request.heartbeat else "webhook" if scheme in _WEB else scheme
+        if scheme in _WEB:
+            kind = "heartbeat" if request.heartbeat else "webhook"
+        else:
+            kind = scheme
+            if reason := await self._notifier.run_sender("check", url, Notification()):
+                raise InvalidArgument(_ADD, f"the URL cannot be used: {reason}", _URL_ADVICE)
         new = Destination(id=self._ids.new(), masked_url=masked, heartbeat=request.heartbeat, added_by=current_author())
 
         def write(transaction: Transaction) -> Destination:
@@ -61,7 +66,8 @@ class DestinationApi:
             edited = transaction.edit(Notifications, NOTIFICATIONS_ID) if exists else Notifications(id=NOTIFICATIONS_ID)
             for each in edited.destinations:
                 is_same_url = edited.urls[each.id] == url
-                if is_same_url and request.name in ("", each.name) and request.heartbeat == each.heartbeat:
+                is_repeat = is_same_url and request.name in ("", each.name) and request.heartbeat == each.heartbeat
+                if is_repeat:
                     return each
                 if is_same_url or each.name == request.name:
                     reason = f"{each.name} has the same {'URL' if is_same_url else 'name'}"
@@ -103,10 +109,12 @@ class DestinationApi:
 
     async def test(self, name: str) -> list[Destination]:
         """Tests one destination, or all if `name` is empty. Raises NotFound if there is none."""
-        what, stored = "cannot send a test message", self._notifier.stored()
+        what = "cannot send a test message"
+        stored = self._notifier.stored()
         if not stored.destinations:
             raise NotFound(what, "there is no destination", "add one with orch notify add URL")
-        chosen = {each.id: each for each in ([_find(stored, name, what)] if name else stored.destinations)}
+        destinations = [_find(stored, name, what)] if name else list(stored.destinations)
+        chosen = {each.id: each for each in destinations}
         await asyncio.gather(*(self._notifier.test(each, current_author()) for each in chosen.values()))
         return [each for each in self.described() if each.id in chosen]
 
@@ -130,14 +138,18 @@ def _find(stored: Notifications, name: str, what: str) -> Destination:
 
 def _scheme_and_mask(url: str) -> tuple[str, str]:
     """Returns a URL's scheme, and the URL with at most its domain. Even a subdomain can be a token."""
-    if (match := _URL.fullmatch(url)) is None:
+    match = _URL.fullmatch(url)
+    if match is None:
         raise InvalidArgument(_ADD, "this is not a valid URL", _URL_ADVICE)
-    scheme, host = match[1].lower(), ""
+    scheme = match[1].lower()
+    host = ""
     try:
         parts = urlsplit(url)
         # An unescaped / in a password makes the user look like the host.
-        if scheme in _SCHEMES_WITH_HOST and (scheme in _WEB or "@" not in parts.path + parts.fragment):
-            host, _ = parts.hostname or "", parts.port  # reading the port checks it
+        may_be_user = scheme not in _WEB and "@" in parts.path + parts.fragment
+        if scheme in _SCHEMES_WITH_HOST and not may_be_user:
+            _ = parts.port  # reading the port checks it
+            host = parts.hostname or ""
     except ValueError:
         host = ""
     if scheme in _WEB and (not host or " " in url):

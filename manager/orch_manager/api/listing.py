@@ -34,7 +34,8 @@ class Lister:
     """Answers requests in the store's threads. A page token has a position, so any manager can serve the next page."""
 
     def __init__(self, store: Store, census: Census) -> None:
-        self._store, self._census = store, census
+        self._store = store
+        self._census = census
         #: The names and sorted positions of the latest lists with several pages.
         self._open: deque[tuple[str, list[str]]] = deque(maxlen=_OPEN_LISTS)
 
@@ -45,19 +46,22 @@ class Lister:
             InvalidArgument: a filter or the page token is not valid.
             ResourceExhausted: the list needs several messages, and the caller did not ask for pages.
         """
-        store, response = self._store, ListResponse(index=self._store.index)
+        store = self._store
+        response = ListResponse(index=self._store.index)
         if request.HasField("changed_since"):
             response.revision = f"{_EPOCH}:{store.index}"
             if response.revision == request.changed_since:
                 return response
-        kind, matches = kind_of(request.kind), visible_matches(store, request.filters)
+        kind = kind_of(request.kind)
+        matches = visible_matches(store, request.filters)
         if request.task_counts:
             census = self._census.by_service()
-            for key in (item.id for item in candidates(store, kind, request.filters) if matches(item)):
-                response.task_counts[key].CopyFrom(census[key].counts if key in census else TaskCounts())
+            for item in filter(matches, candidates(store, kind, request.filters)):
+                response.task_counts[item.id].CopyFrom(census[item.id].counts if item.id in census else TaskCounts())
             return response
         name, after = _parse_token(request.page_token)
-        if not (order := dict(self._open.copy()).get(name)):
+        order = self._open_orders().get(name)
+        if not order:
             order = sorted(map(_position, self._select(request, kind, matches, response)))
         rest = (store.get(kind, order[at][_TIME_DIGITS:]) for at in range(bisect_right(order, after), len(order)))
         # The request need not be the one that opened the list.
@@ -66,24 +70,34 @@ class Lister:
         views = ((item, view_of(item, brief=request.brief)) for item in items)
         page = next(by_size(views, lambda pair: pair[1].ByteSize(), limit_bytes), [])
         response.objects.extend(view for _, view in page)
-        if page and (last := _position(page[-1][0])) < order[-1]:
+        if not page:
+            return response
+        last_item, _ = page[-1]
+        if _position(last_item) < order[-1]:
             if not request.paged:
                 reason = f"they exceed the limit of {limit_bytes} bytes for one response"
                 advice = "set `paged` in the request, or add a filter"
                 raise ResourceExhausted("cannot list the objects", reason, advice)
-            if name not in dict(self._open.copy()):
-                self._open.append((name := secrets.token_hex(4), order))
-            response.next_page_token = f"{name}:{last}"
+            if name not in self._open_orders():
+                name = secrets.token_hex(4)
+                self._open.append((name, order))
+            response.next_page_token = f"{name}:{_position(last_item)}"
         return response
+
+    def _open_orders(self) -> dict[str, list[str]]:
+        return dict(self._open.copy())  # another thread may append meanwhile
 
     def _select(self, request: ListRequest, kind: Kind, matches: Predicate, into: ListResponse) -> list[StoreObject]:
         """Returns the objects of all pages, and tells a client with a copy which ones to drop."""
-        store, revision = self._store, _REVISION.fullmatch(request.changed_since)
+        store = self._store
+        revision = _REVISION.fullmatch(request.changed_since)
         since = int(revision[1]) if revision else -1
         # A deployer must not learn the IDs of others' objects, and sees a network once it is shared.
-        if not current_call().caller.team and (changes := store.changes_since(since)) is not None:
+        changes = None if current_call().caller.team else store.changes_since(since)
+        if changes is not None:
             written = {change.object_id for change in changes if change.kind is kind}
-            items = [item for key in written if (item := store.get(kind, key)) is not None and matches(item)]
+            stored = (store.get(kind, key) for key in written)
+            items = [item for item in stored if item is not None and matches(item)]
             into.is_delta = True
             into.removed_ids.extend(written.difference(item.id for item in items))
             return items

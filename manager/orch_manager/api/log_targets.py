@@ -36,7 +36,8 @@ class LogTargets:
             if tasks and is_standalone(tasks[0]):
                 # The runs of a container share one log, so one of them is read.
                 runs = reader.find(Task, service_id=tasks[0].service_id)
-                self._task_ids.add((task_states.last_placed(tasks) or task_states.last_placed(runs) or tasks[0]).id)
+                run = task_states.last_placed(tasks) or task_states.last_placed(runs) or tasks[0]
+                self._task_ids.add(run.id)
             elif service_id:
                 self._service_ids.add(service_id)
             else:
@@ -62,13 +63,16 @@ class LogTargets:
 
     def _is_readable(self, task: Task) -> bool:
         # An agent that has not received the task yet would report that there is nothing to follow.
-        return task.status.state > task_states.ASSIGNED or (
-            task.status.state == task_states.ASSIGNED and not self._follow
-        )
+        if task.status.state == task_states.ASSIGNED:
+            return not self._follow
+        return task.status.state > task_states.ASSIGNED
 
     def _untaken(self) -> list[Task]:
         found = self._reader.find(Task, stack_id=self._stack_id) if self._stack_id else []
         for service_id in self._service_ids:
             found += self._reader.find(Task, service_id=service_id)
-        found += [task for task_id in self._task_ids if (task := self._reader.get(Task, task_id)) is not None]
-        return [task for task in {task.id: task for task in found}.values() if task.id not in self._taken]
+        for task_id in self._task_ids:
+            if task := self._reader.get(Task, task_id):
+                found.append(task)
+        unique = {task.id: task for task in found}
+        return [task for task in unique.values() if task.id not in self._taken]

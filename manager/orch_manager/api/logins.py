@@ -22,7 +22,8 @@ from orch_rpc.errors import InvalidArgument, NotFound
 def check_logins(logins: Iterable[RegistryLogin], what: str) -> None:
     """Raises InvalidArgument unless each login has a registry and credentials."""
     for login in logins:
-        if not login.registry or "/" in login.registry or not login.registry.isprintable():
+        is_host = login.registry and "/" not in login.registry and login.registry.isprintable()
+        if not is_host:
             raise InvalidArgument(what, "a login does not name a valid registry", "use HOST or HOST:PORT")
         if not (login.identity_token or (login.username and login.password)):
             advice = "give a user name and a password, or an identity token"

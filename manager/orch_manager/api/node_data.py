@@ -44,12 +44,8 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
         FailedPrecondition: tasks would leave data behind and `force` is not set.
     """
     if spec.availability != NODE_AVAILABILITY_DRAIN:
-        was_drained = node.spec.availability == NODE_AVAILABILITY_DRAIN
-        for copy in transaction.find(VolumeCopy, node_id=node.id) if was_drained else ():
-            if copy.state == LEFT_BEHIND and (
-                copy.replicas or all(other.state != CURRENT for other in copies_of(transaction, copy.volume))
-            ):
-                _set_state(transaction, copy, CURRENT)
+        if node.spec.availability == NODE_AVAILABILITY_DRAIN:
+            _restore_copies(transaction, node)
         return []
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not force:
         return []
@@ -68,10 +64,20 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
     return _warnings(node, dependents) + sorted(set(_stopped_runs(transaction, node)))
 
 
+def _restore_copies(transaction: Transaction, node: Node) -> None:
+    for copy in transaction.find(VolumeCopy, node_id=node.id):
+        if copy.state != LEFT_BEHIND:
+            continue
+        is_replaced = not copy.replicas and any(other.state == CURRENT for other in copies_of(transaction, copy.volume))
+        if not is_replaced:
+            _set_state(transaction, copy, CURRENT)
+
+
 def _stopped_runs(reader: StoreReader, node: Node) -> Iterator[str]:
     """Yields a warning for each task of a job that may have started on a node."""
     for task in filter(is_active, reader.find(Task, node_id=node.id)):
-        if not task.HasField("job_iteration") or task.is_provisional or task_states.is_stopped(task):
+        is_job_attempt = task.HasField("job_iteration") and not task.is_provisional
+        if not is_job_attempt or task_states.is_stopped(task):
             continue
         stop = f"the drain stops run {task.job_iteration} of {task.service_name} on {_name(node)}"
         if task.spec.restart.condition == RESTART_CONDITION_NONE:
@@ -116,14 +122,18 @@ def _later_users(reader: StoreReader, copies: list[VolumeCopy], sole: set[str]) 
 
     `sole` has the volumes that have no other copy.
     """
+    if not copies:
+        return
     owned: defaultdict[str, set[str]] = defaultdict(set)
     for copy in copies:
         for entry in copy.replicas:
             owned[entry.service_name].add(copy.volume)
-    for service in reader.all(Service) if copies else ():
+    for service in reader.all(Service):
         if service.pending_delete or is_global(service) or not stays_with_volumes(service.spec.task):
             continue
-        name, sources = service.spec.annotations.name, set(volume_sources(service.spec.task))
+        name = service.spec.annotations.name
+        sources = set(volume_sources(service.spec.task))
+        # The name of a volume cannot be compared with a template, so all copies of its replicas count.
         own = owned[name] if any("{{" in source for source in sources) else owned[name] & sources
         if volumes := own | (sole & sources):
             yield name, volumes
@@ -147,15 +157,23 @@ def _dependents(reader: StoreReader, node: Node, *, with_containers: bool) -> di
         if service.pending_delete or not stays_with_volumes(service.spec.task):
             continue
         for task in filter(task_states.should_run, reader.find(Task, service_id=service.id)):
-            volumes = held.intersection(local_volumes(task)) if task.node_id in ("", node.id) else None
-            if not volumes or not task.slot or task_states.is_completed_job(task):
+            if task.node_id not in ("", node.id):
+                continue
+            volumes = held.intersection(local_volumes(task))
+            would_move = task.slot and not task_states.is_completed_job(task)  # a global task has no slot
+            if not volumes or not would_move:
                 continue
             if not task.node_id and not nodes.infos:
                 _load(reader, nodes)
-            needs = [{task.node_id}] if task.node_id else dict(Affinities(task, nodes).for_task(task).needs).values()
-            if any(node.id in node_ids for node_ids in needs):
+            if task.node_id or _waits_for(task, node, nodes):
                 found.setdefault(task.service_name, set()).update(volumes)
     return found
+
+
+def _waits_for(task: Task, node: Node, nodes: NodeSet) -> bool:
+    """Returns whether a node has data that a task without a node needs."""
+    needs = dict(Affinities(task, nodes).for_task(task).needs)
+    return any(node.id in node_ids for node_ids in needs.values())
 
 
 def _load(reader: StoreReader, nodes: NodeSet) -> None:

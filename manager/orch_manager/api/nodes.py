@@ -56,7 +56,8 @@ class NodeRules:
             raise InvalidArgument(what, "the role must be manager or worker")
         # A node that has never connected is checked when it asks to join the managers.
         version = node.description.engine.version
-        if spec.desired_role == NodeRole.NODE_ROLE_MANAGER and not should_be_manager(node) and version:
+        is_promoted = spec.desired_role == NodeRole.NODE_ROLE_MANAGER and not should_be_manager(node)
+        if is_promoted and version:
             check_manager_version(reader, version, what)
         if spec.desired_role == NodeRole.NODE_ROLE_WORKER and should_be_manager(node):
             reason = self._roles.removal_problem(reader, node.id)
@@ -111,7 +112,8 @@ def keep_for_rejoin(transaction: Transaction, node: Node, what: str) -> None:
         rotate_tokens(cluster.root_ca, worker=True, manager=False)
         transaction.update(cluster)
         edited = transaction.edit(Node, node.id)
-        edited.awaits_rejoin, edited.status.message = True, "removed; its place is kept until its host joins again"
+        edited.awaits_rejoin = True
+        edited.status.message = "removed; its place is kept until its host joins again"
         transaction.update(edited)
 
 

@@ -43,6 +43,7 @@ def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
     for service in (old, new):
         for name in (*RECORD_FIELDS, "meta", "idle_since_unix_ms", "autoscale"):
             service.ClearField(name)
+        # The count is the autoscaler's, unless a user has set it to 0.
         if service.spec.HasField("autoscale") and service.spec.mode.replicated.replicas:
             service.spec.mode.replicated.replicas = 1
     return old == new
@@ -57,7 +58,9 @@ def check_name_is_free(reader: StoreReader, spec: ServiceSpec, what: str) -> Non
 def check_spec(label: str, spec: Any, what: str, *, is_update: bool = False) -> None:
     """Refuses a spec that is too large or not valid. `label` is its kind."""
     found = _CHECKS[label](spec) if label in _CHECKS else ()
-    problems = [*spec_size_problems(spec)] or [*islice(found, validation.MAX_PROBLEMS)]
+    problems = list(spec_size_problems(spec))
+    if not problems:
+        problems = list(islice(found, validation.MAX_PROBLEMS))
     if is_update:
         # A request that only updates labels carries no content.
         problems = [problem for problem in problems if problem != validation.NO_CONTENT]

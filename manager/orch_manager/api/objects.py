@@ -149,7 +149,8 @@ class ObjectApi:
         warnings: list[str] = []
         if label == "service":
             spec, warnings = await self._prepare_service(spec, None, request.logins, what)
-        object_id, origin = self._ids.new(), RequestOrigin(current_author())
+        object_id = self._ids.new()
+        origin = RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> StoreObject:
             item = self._write_new(transaction, label, spec, object_id, what)
@@ -168,6 +169,7 @@ class ObjectApi:
         kind: Any = _KINDS[label]
         item: StoreObject
         team = owner_of_new(transaction, kind, spec)
+        # An object that only waits for its last user to stop gives up its name.
         for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
             transaction.update(pruning.renamed(removed))
         if label != "service":
@@ -232,12 +234,13 @@ class ObjectApi:
         spec, warnings = await in_thread(self._store, check)
         # If the service already runs this tag from a registry, sending it without a pin requests the newest image.
         pulled = {image: pin for image, pin in pins_of((current or Service()).spec.task).items() if "@" in pin.digest}
+        policies = {}
+        for source in all_images(spec.task.container):
+            default = "always" if source.image in pulled else ""
+            policies[source.image] = source.pull_policy or default
         facts = await resolve_images(
             self._calls,
-            {
-                source.image: source.pull_policy or ("always" if source.image in pulled else "")
-                for source in all_images(spec.task.container)
-            },
+            policies,
             what=what,
             existing=pins_of(spec.task),
             running=pulled,
@@ -254,7 +257,9 @@ class ObjectApi:
         """Returns whose stored logins apply to a service that is about to be written."""
         if stacks := self._store.find(Stack, name=stack_label(spec)):
             return CLUSTER if stacks[0].pending_delete else stacks[0].id
-        return CLUSTER if current is None else current.stack_id or current.id
+        if current is None:
+            return CLUSTER
+        return current.stack_id or current.id
 
     def _find_stored(self, kind: Any, object_id: str, name: str) -> tuple[str, str]:
         found = resolve(self._store, kind, object_id or name)
@@ -296,7 +301,9 @@ class ObjectApi:
 
     async def _prepare_update(self, update: _Update) -> None:
         """Makes the checks that precede the transaction, which cannot wait for nodes. Fills in the spec."""
-        request, current, what = update.request, update.current, update.what
+        request = update.request
+        current = update.current
+        what = update.what
         kind = type(current)
         if not update.verb.changes_spec:
             if kind is not Service:
@@ -312,7 +319,8 @@ class ObjectApi:
             update.spec, update.warnings = await self._prepare_service(update.spec, current, request.logins, what)
 
     async def _check_restart_or_rollback(self, update: _Update) -> None:
-        current, what = update.current, update.what
+        current = update.current
+        what = update.what
         members = [Member(restart_or_rollback_spec(current, update.verb, what, force=update.request.force), current)]
         if update.verb is UpdateVerb.ROLLBACK:
             members += rollbacks_of_mates(self._store, current, what)
@@ -345,7 +353,9 @@ class ObjectApi:
 
     def _write_update(self, update: _Update, transaction: Transaction) -> tuple[StoreObject, list[str]]:
         """Makes the change, for both `update` and `plan_update`. Returns the object and any warnings."""
-        request, current, what = update.request, update.current, update.what
+        request = update.request
+        current = update.current
+        what = update.what
         item = transaction.edit(type(current), current.id)
         if not update.verb.changes_spec:
             check_version(item, request.version_index, what)
@@ -436,7 +446,8 @@ class ObjectApi:
             ids = await self._store.update(rechecked(request, write), reason="scale", in_thread=True)
         for scale in request.scales:
             _log.info("service.scaled", service=scale.service, replicas=scale.replicas)
-        return [service for item in ids if (service := self._store.get(Service, item)) is not None]
+        scaled = (self._store.get(Service, service_id) for service_id in ids)
+        return [service for service in scaled if service is not None]
 
     # ---- plan ----------------------------------------------------------------------------------------
 
@@ -496,6 +507,7 @@ class ObjectApi:
                 edited.pending_delete = True
                 transaction.update(edited)
             elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
+                # Its only users are being removed, and it is deleted after them.
                 transaction.update(pruning.marked(item))
             else:
                 if isinstance(item, Node):
@@ -508,7 +520,8 @@ class ObjectApi:
         warnings = []
         if node is not None and not removal_problem(node, force=request.force):
             warnings = check_node_removal(self._store, node, what, force=request.force, rejoin=request.rejoin)
-            warnings += [NEW_TOKEN_WARNING] if request.rejoin else []
+            if request.rejoin:
+                warnings.append(NEW_TOKEN_WARNING)
         with translate_errors(what):
             if node is not None and not request.rejoin:
                 await self._nodes.remove_from_raft(self._store, node, what, force=request.force)

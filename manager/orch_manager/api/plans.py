@@ -25,10 +25,13 @@ async def plan_write(store: Store, write: Callable[[Transaction], list[str]], no
 
     def simulate() -> PlanStackResponse:
         after = Transaction(PendingState(store), now_ms)
-        plan, service_ids = PlanStackResponse(warnings=write(after)), set()
+        plan = PlanStackResponse(warnings=write(after))
+        service_ids = set()
         names = {network.id: name_of(network) for network in store.all(Network)}
         for object_id in sorted(object_id for _, object_id in after.written):
-            if (old := store.get(Service, object_id)) and (new := after.get(Service, object_id)):
+            old, new = store.get(Service, object_id), after.get(Service, object_id)
+            old_node, new_node = store.get(Node, object_id), after.get(Node, object_id)
+            if old and new:
                 service_ids.add(object_id)
                 if not new.team:
                     plan.grants.extend(describe_grants(store, [(new.spec, old)]))
@@ -36,8 +39,8 @@ async def plan_write(store: Store, write: Callable[[Transaction], list[str]], no
                     plan.changes.add(
                         change=CHANGE_KIND_UPDATE, kind=OBJECT_KIND_SERVICE, id=old.id, name=name_of(old), fields=fields
                     )
-            elif (before := store.get(Node, object_id)) and (node := after.get(Node, object_id)):
-                service_ids |= _affected_services(store, before, node)
+            elif old_node and new_node:
+                service_ids |= _affected_services(store, old_node, new_node)
         existing = sorted(service_id for service_id in service_ids if store.get(Service, service_id))
         plan.placements.extend(DryRun(after, [], existing, now_ms).plans())
         return plan

@@ -33,6 +33,7 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import PlannedMove, RebalanceRequest, RebalanceResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task, TaskMove
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.batching import by_size
 
 #: Every node has these, and they hold no data.
@@ -48,18 +49,22 @@ async def rebalance(store: Store, request: RebalanceRequest) -> RebalanceRespons
 
     def queue(moves: Sequence[PlannedMove], transaction: Transaction) -> None:
         for each in moves:
-            if (task := transaction.get(Task, each.task_id)) and task_states.is_serving(task) and not is_moving(task):
+            task = transaction.get(Task, each.task_id)
+            if task and task_states.is_serving(task) and not is_moving(task):  # it may have changed since the plan
                 task = transaction.edit(Task, each.task_id)
                 task.move.CopyFrom(each.move)
                 transaction.update(task)
 
     def size_bytes(move: PlannedMove) -> int:
+        # The minimum keeps a batch within the number of objects that one transaction may stage.
         return max(store.size_of(Task, move.task_id), defaults.BATCH_BYTES // STAGED_OBJECTS)
 
     with translate_errors("cannot rebalance"):
         await store.read_barrier()
         plan = await in_thread(store, lambda: plan_rebalance(store, _selected(store, request.targets)))
-        for moves in () if request.dry_run or plan.was_in_progress else by_size(plan.moves, size_bytes):
+        if request.dry_run or plan.was_in_progress:
+            return plan
+        for moves in by_size(plan.moves, size_bytes):
             await store.update(rechecked(request, partial(queue, moves)), reason="rebalance")
     return plan
 
@@ -75,9 +80,11 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
 
 def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> RebalanceResponse:
     """Returns the moves that even out some services, and why their other tasks cannot move."""
-    plan, nodes = RebalanceResponse(), NodeSet()
+    plan = RebalanceResponse()
+    nodes = NodeSet()
     live = (task for service in services for task in _live(reader, service))
-    if earlier := [_planned(reader, task, task.move) for task in live if task.move.state in (QUEUED, LEAVING)]:
+    earlier = [_planned(reader, task, task.move) for task in live if task.move.state in (QUEUED, LEAVING)]
+    if earlier:
         return RebalanceResponse(moves=earlier, was_in_progress=True)
     for node in reader.all(Node):
         nodes.put_node(node)
@@ -85,34 +92,55 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
         nodes.put_task(task, 0)
     movable = []
     for service in services:
-        if not (tasks := _live(reader, service)):
+        tasks = _live(reader, service)
+        if not tasks:
             continue
-        group = Movable([_example(reader, each) for each in pod_services(reader, service) if not each.pending_delete])
-        shared = _pod_obstacle(reader, service)
-        refusals = {} if shared else {key: group.rejection(info) for key, info in nodes.infos.items()}
-        counts, staying = Counter(refusals.values()), Counter[str]()
-        for task in tasks:
-            others = counts - Counter([refusals.get(task.node_id, "")])
-            no_room = explain(others) if others and not others[""] else ""
-            if reason := shared or _task_obstacle(task, nodes) or no_room:
-                staying[reason] += 1
-            else:
-                group.tasks.append(task)
+        group, staying = _sort_out(reader, service, tasks, nodes)
         for reason, count in sorted(staying.items()):
             plan.staying.add(service_name=name_of(service), count=count, reason=reason)
-        movable += [group] if group.tasks else []
-    before = {key: info.by_service.copy() for key, info in nodes.infos.items()}
-    for task, node_id in plan_moves(movable, nodes):
-        source, target = (node_name(reader, key) for key in (task.node_id, node_id))
-        here, there = (before[key][task.service_id] for key in (task.node_id, node_id))
-        pair = [nodes.infos[key].node for key in (task.node_id, node_id)]
-        labels = (each.spread_descriptor for each in task.spec.placement.preferences)
-        spread = next((each for each in labels if len({preference_value(node, each) for node in pair}) > 1), "")
-        reason = f"{source} has {here} replicas and {target} has {there}"
-        reason = reason if here > there + 1 else f"that evens out {spread or 'the number of tasks on the nodes'}"
-        move = TaskMove(state=QUEUED, node_id=node_id, node_name=target, reason=reason)
+        if group.tasks:
+            movable.append(group)
+    counts_before = {node_id: info.by_service.copy() for node_id, info in nodes.infos.items()}
+    for task, target_id in plan_moves(movable, nodes):
+        target = node_name(reader, target_id)
+        here = counts_before[task.node_id][task.service_id]
+        there = counts_before[target_id][task.service_id]
+        if here > there + 1:
+            reason = f"{node_name(reader, task.node_id)} has {here} replicas and {target} has {there}"
+        else:
+            spread = _differing_preference(task, nodes.infos[task.node_id].node, nodes.infos[target_id].node)
+            reason = f"that evens out {spread or 'the number of tasks on the nodes'}"
+        move = TaskMove(state=QUEUED, node_id=target_id, node_name=target, reason=reason)
         plan.moves.append(_planned(reader, task, move))
     return plan
+
+
+def _sort_out(reader: StoreReader, service: Service, tasks: list[Task], nodes: NodeSet) -> tuple[Movable, Counter[str]]:
+    """Returns the tasks that may move, and how many stay for each reason."""
+    group = Movable([_example(reader, each) for each in pod_services(reader, service) if not each.pending_delete])
+    if obstacle := _pod_obstacle(reader, service):
+        return group, Counter({obstacle: len(tasks)})
+    # A node that would take a task has the empty string as its rejection.
+    rejections = {node_id: group.rejection(info) for node_id, info in nodes.infos.items()}
+    counts = Counter(rejections.values())
+    staying = Counter[str]()
+    for task in tasks:
+        elsewhere = counts - Counter([rejections.get(task.node_id, "")])
+        no_room = explain(elsewhere) if elsewhere and not elsewhere[""] else ""
+        reason = _task_obstacle(task, nodes) or no_room
+        if reason:
+            staying[reason] += 1
+        else:
+            group.tasks.append(task)
+    return group, staying
+
+
+def _differing_preference(task: Task, source: Node, target: Node) -> str:
+    for preference in task.spec.placement.preferences:
+        label = preference.spread_descriptor
+        if preference_value(source, label) != preference_value(target, label):
+            return label
+    return ""
 
 
 def _live(reader: StoreReader, service: Service) -> list[Task]:
@@ -143,28 +171,47 @@ def _pod_obstacle(reader: StoreReader, owner: Service) -> str:
 
 def service_obstacle(service: Service) -> str:
     """Returns why no task of a service may move, or an empty string."""
-    spec, order = service.spec.task, service.spec.update.order
-    if is_standalone(service) or is_job(service) or is_global(service):
-        kind = "a job" if is_job(service) else "global" if is_global(service) else "a standalone container"
-        return f"it is {kind}"
-    is_exclusive = bool(spec.disconnect_grace_ms)
-    is_exclusive |= order == types.UPDATE_ORDER_STOP_FIRST and service.spec.mode.replicated.replicas == 1
+    if is_job(service):
+        return "it is a job"
+    if is_global(service):
+        return "it is global"
+    if is_standalone(service):
+        return "it is a standalone container"
+    return _replica_obstacle(service)
+
+
+def _replica_obstacle(service: Service) -> str:
+    spec = service.spec.task
     for mount in spec.container.mounts:
         if stores_data_on_node(mount):
             return f"its data is in the local volume {mount.source}"
-        if mount.type == types.MOUNT_TYPE_BIND and mount.source not in _SYSTEM_FILES and not is_api_socket(mount):
+        is_on_every_node = mount.source in _SYSTEM_FILES or is_api_socket(mount)
+        if mount.type == types.MOUNT_TYPE_BIND and not is_on_every_node:
             return f"its data is in the bind mount {mount.source}"
-        is_exclusive |= not mount.read_only and getattr(file_system_of(mount), "type", "") in NETWORK_TYPES
     if any(each.ipv4_address or each.ipv6_address for each in spec.networks):
         return "two tasks cannot share its static address"
     if spec.restart.condition == types.RESTART_CONDITION_NONE:
         return "its restart policy allows no second run"
-    reason = "a replica may be meant never to run twice; if it can, set update_config.order to start-first"
-    return reason if is_exclusive and order != types.UPDATE_ORDER_START_FIRST else ""
+    if _may_be_exclusive(service.spec):
+        return "a replica may be meant never to run twice; if it can, set update_config.order to start-first"
+    return ""
+
+
+def _may_be_exclusive(spec: ServiceSpec) -> bool:
+    """Returns whether a spec suggests that two tasks of one replica must not overlap, as they do during a move."""
+    if spec.update.order == types.UPDATE_ORDER_START_FIRST:
+        return False
+    is_singleton = spec.update.order == types.UPDATE_ORDER_STOP_FIRST and spec.mode.replicated.replicas == 1
+    if is_singleton or spec.task.disconnect_grace_ms:
+        return True
+    written = (file_system_of(mount) for mount in spec.task.container.mounts if not mount.read_only)
+    return any(file_system and file_system.type in NETWORK_TYPES for file_system in written)
 
 
 def _task_obstacle(task: Task, nodes: NodeSet) -> str:
     info = nodes.infos.get(task.node_id)
-    if info is None or not task_states.is_serving(task) or task.status.paused or task.handover_since_unix_ms:
+    is_settled = task_states.is_serving(task) and not task.status.paused and not task.handover_since_unix_ms
+    if info is None or not is_settled:
         return "it is starting, paused or being replaced"
-    return f"its node is {reason}" if (reason := task_states.unschedulable_reason(info.node)) else ""
+    reason = task_states.unschedulable_reason(info.node)
+    return f"its node is {reason}" if reason else ""

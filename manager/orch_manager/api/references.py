@@ -56,9 +56,13 @@ def _used_by(reader: StoreReader, names: set[str]) -> str:
     hidden = {name for name in names if not is_name_visible(reader, Service, name)}
     names = names - hidden
     containers = {name for name in names if any(map(is_standalone, reader.find(Service, name=name)))}
-    groups = (("service", names - containers), ("container", containers))
-    users = [f"{noun}{'s' * (len(group) > 1)} {', '.join(sorted(group))}" for noun, group in groups if group]
-    users += [HIDDEN_SERVICE] if hidden else []
+    users = []
+    for noun, group in (("service", names - containers), ("container", containers)):
+        if group:
+            plural = "s" if len(group) > 1 else ""
+            users.append(f"{noun}{plural} {', '.join(sorted(group))}")
+    if hidden:
+        users.append(HIDDEN_SERVICE)
     return f"it is used by {' and '.join(users)}" if users else ""
 
 

@@ -153,6 +153,7 @@ class ControlService(ControlServicer):
         await self._barrier(stale=request.stale or is_stale(context))
         kind = kind_of(request.kind)
         find = partial(resolve, self._store, kind, request.reference)
+        # An exact ID needs no search, unless the object turns out to be another team's.
         is_exact = kind is Cluster or self._store.get(kind, request.reference) is not None
         item = find() if is_exact and not current_call().caller.team else await in_thread(self._store, find)
         return control.GetResponse(object=redacted(item))
@@ -181,6 +182,7 @@ class ControlService(ControlServicer):
     async def Remove(self, request: control.RemoveRequest, context: _Context) -> control.RemoveResponse:
         """Removes one object."""
         del context
+        # The last run knows the node with the anonymous volumes, and it is deleted with its container.
         container = resolve(self._store, Service, request.reference) if request.volumes else Service()
         run = last_placed(self._store.find(Task, service_id=container.id)) if is_standalone(container) else None
         object_id, name, warnings = await self._objects.remove(request)
@@ -348,7 +350,8 @@ class ControlService(ControlServicer):
     async def ListTraffic(self, request: control.ListTrafficRequest, context: _Context) -> control.ListTrafficResponse:
         """Returns the requests of the routes that the caller may see, and the usage of autoscaled services."""
         del context
-        store, reasons = self._store, self._traffic.autoscaling
+        store = self._store
+        reasons = self._traffic.autoscaling
 
         def visible() -> list[Service]:
             services = [resolve(store, Service, request.service)] if request.service else store.all(Service)
@@ -377,8 +380,9 @@ class ControlService(ControlServicer):
         await self._volumes.complete(request.call, responses, only)
         if request.call.HasField("usage"):
             await in_thread(self._store, partial(drop_foreign_usage, self._store, responses))
-        for response in responses if current_call().caller.team else ():
-            await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
+        if current_call().caller.team:
+            for response in responses:
+                await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
         return control.CallNodesResponse(answers=responses)
 
     async def _confirm_leadership(self, call: NodeCall) -> None:

@@ -62,12 +62,10 @@ def write_spec(
         spec.task.pod_version = service.spec.task.pod_version  # another member may have changed during the request
         members = [Member(spec, service)]
     for new, current in members:
-        if rollback and (missing := missing_references(transaction, new)):
-            reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
-            stack = transaction.get(Stack, service.stack_id)
-            advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
-            raise FailedPrecondition(what, reason, advice)
+        if rollback:
+            _check_references_exist(transaction, service, new, what)
         check_not_removed(transaction, new, (current or service).spec, what)
+    # A sharer that came with the pod's abandoned release has no version to return to.
     given_up = added_sharers(transaction, service) if rollback and is_pod_release(service) else []
     context = RequestContext(now_ms, service.team, is_rollback=rollback, pruned=[*map(name_of, given_up)])
     warnings = admit_services(transaction, [ServiceWrite(*member) for member in members], what, context)
@@ -98,6 +96,14 @@ def write_spec(
     return edited, warnings if rollback else []  # an update has collected them before the write
 
 
+def _check_references_exist(transaction: Transaction, service: Service, restored: ServiceSpec, what: str) -> None:
+    if missing := missing_references(transaction, restored):
+        reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
+        stack = transaction.get(Stack, service.stack_id)
+        advice = f"roll back its stack: orch stack rollback {name_of(stack)}" if stack else "update it instead"
+        raise FailedPrecondition(what, reason, advice)
+
+
 def with_requested_run(transaction: Transaction, job: Service, author: str, now_ms: int, what: str) -> Service:
     """Returns a copy of a job with a new run and the same spec.
 
@@ -109,13 +115,18 @@ def with_requested_run(transaction: Transaction, job: Service, author: str, now_
         raise FailedPrecondition(what, "it is not a job", "`orch job ls` lists the jobs")
     if is_suspended(job):
         raise FailedPrecondition(what, "it has no replicas", f"scale it first: orch service scale {name}=1")
-    if active_run(job) if is_scheduled(job) else jobs.is_in_progress(job, transaction.find(Task, service_id=job.id)):
+    if is_scheduled(job):
+        is_running = bool(active_run(job))
+    else:
+        is_running = jobs.is_in_progress(job, transaction.find(Task, service_id=job.id))
+    if is_running:
         advice = f"wait for it, or replace it: orch service restart {name}"
         raise FailedPrecondition(what, f"run {job.spec_version} has not ended", advice)
     admit_services(transaction, [ServiceWrite(copy_spec(job.spec), job)], what, RequestContext(now_ms, job.team))
     if not is_scheduled(job):
         return with_new_run(job, now_ms, accepts_stable=True)
-    schedules.start_run(edited := copy_of(job), now_ms, f"{author} started it")
+    edited = copy_of(job)
+    schedules.start_run(edited, now_ms, f"{author} started it")
     return edited
 
 

@@ -117,7 +117,8 @@ class StreamApi:
                     elif isinstance(item, str):
                         merger.finish(item)
                     else:
-                        merger.add(item[0], map(self._named, item[1]))
+                        node_id, lines = item
+                        merger.add(node_id, map(self._named, lines))
                 for batch in log_batches(merger.take()):
                     yield batch
         finally:
@@ -130,7 +131,8 @@ class StreamApi:
         self, node_id: str, task_ids: list[str], cursor: LogCursor, targets: LogTargets, queue: _LogQueue
     ) -> None:
         """Queues a node's lines, and then its ID. Followed logs resume when the node returns from an outage."""
-        options, is_noted = cursor.next_request().options, False
+        options = cursor.next_request().options
+        is_noted = False
         # After an election the caller may reconnect before the node does.
         if options.follow and self._broker.is_awaited(node_id):
             await queue.put((node_id, [self._note(node_id, "delayed until it reconnects")]))
@@ -146,7 +148,9 @@ class StreamApi:
                         for start in range(0, len(lines), _LINES_PER_TURN):
                             await asyncio.sleep(0)
                             turn = lines[start : start + _LINES_PER_TURN]
-                            if turn := list(filter(cursor.advance, turn)) if options.follow else turn:
+                            if options.follow:  # a resumed stream repeats some lines
+                                turn = list(filter(cursor.advance, turn))
+                            if turn:
                                 is_noted = False
                                 await queue.put((node_id, turn))
                         error = output.error
@@ -159,7 +163,8 @@ class StreamApi:
             if not resumes:
                 break
             await asyncio.sleep(_POLL_S)
-            options, is_noted = cursor.next_request().options, True
+            options = cursor.next_request().options
+            is_noted = True
         await queue.put(node_id)
 
     def _may_return(self, node_id: str, task_ids: list[str], targets: LogTargets) -> bool:
@@ -174,7 +179,8 @@ class StreamApi:
         if line.task_id and not line.service_name:
             task = self._store.get(Task, line.task_id)
             if task is not None:
-                line.service_name, line.slot = task.service_name, task.slot
+                line.service_name = task.service_name
+                line.slot = task.slot
         return line
 
     def _hostname(self, node_id: str) -> str:
@@ -220,7 +226,8 @@ class StreamApi:
         """
         what = f"cannot reach '{target}'"
         service_id, tasks = find_target(self._store, target)
-        if (service := self._store.get(Service, service_id)) and service.idle_since_unix_ms:
+        service = self._store.get(Service, service_id)
+        if service and service.idle_since_unix_ms:
             raise FailedPrecondition(what, "it is idle", "a request to one of its routes starts it")
         runs = (task for task in tasks if is_standalone(task) and task.node_id)
         if kind in FILE_CALLS and (run := task_states.newest(runs)):
@@ -228,7 +235,8 @@ class StreamApi:
         tasks = [task for task in tasks if task_states.should_run(task) or task.id == target]
         running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
         # A client attaches to a standalone container before it starts.
-        running = running or [task for task in tasks if is_standalone(task) and task.status.state == task_states.READY]
+        if not running:
+            running = [task for task in tasks if is_standalone(task) and task.status.state == task_states.READY]
         if not running:
             raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")
         if kind in ("pause", "kill", "copy_in") and len(running) > 1:
@@ -256,7 +264,8 @@ class StreamApi:
             node = self._store.get(Node, node_id) or Node()
             check_nodes_know_team(self._store, call.caller.team, [node], "cannot store an image")
         await record_source(self._store, node_id, first.start.call)
-        if (kind := first.start.call.WhichOneof("call") or "") in ("image_pull", "image_push"):
+        kind = first.start.call.WhichOneof("call") or ""
+        if kind in ("image_pull", "image_push"):
             add_credentials(self._store, getattr(first.start.call, kind))
         with self._permits.permitting(node_id, first.start.call):
             async for output in self._pipe(context, node_id, first.start.call):

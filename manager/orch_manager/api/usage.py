@@ -13,14 +13,16 @@ from orch_proto.types_pb2 import TASK_STATE_RUNNING
 def drop_foreign_usage(reader: StoreReader, responses: Iterable[NodeResponse]) -> None:
     """Removes the series of other nodes' tasks, and the latest readings of whatever does not run on the node."""
     for response in responses:
-        if not (series := response.result.usage.series):
+        series = response.result.usage.series
+        if not series:
             continue
         tasks = reader.find(Task, node_id=response.node_id)
         running = {task.id: task.service_id for task in tasks if task.status.state <= TASK_STATE_RUNNING}
         services = set(running.values())
         for index, item in reversed(list(enumerate(series))):
             task = reader.get(Task, item.task_id) if item.task_id else None
+            runs_there = item.task_id in running if item.task_id else item.service_id in services
             if task is not None and (task.node_id, task.service_id) != (response.node_id, item.service_id):
                 del series[index]
-            elif not (item.task_id in running if item.task_id else item.service_id in services):
+            elif not runs_there:
                 item.ClearField("latest")

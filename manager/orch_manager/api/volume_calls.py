@@ -87,7 +87,8 @@ class VolumeCalls:
             return []
         responses = await self._calls.call_all(nodes, NodeCall(volume_list=VolumeListCall(name=removal.name)))
         for response in responses:
-            node_id, listed = response.node_id, response.result.volume_list.volumes
+            node_id = response.node_id
+            listed = response.result.volume_list.volumes
             if is_removal:
                 require_deletable(
                     self._store, f"cannot remove the volume {removal.name}", removal.name, node_id, listed
@@ -107,7 +108,8 @@ class VolumeCalls:
             kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
             call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | held | kept
         if call.HasField("volume_remove"):
-            call.volume_remove.is_local, call.volume_remove.team = False, current_call().caller.team
+            call.volume_remove.is_local = False
+            call.volume_remove.team = current_call().caller.team
             self._check_not_held(call.volume_remove.name, nodes)
         if call.HasField("volume_create"):
             await self._prepare_creation(call.volume_create, nodes)
@@ -123,21 +125,21 @@ class VolumeCalls:
         match call.WhichOneof("call"):
             case "volume_list":
                 listed = {response.node_id for response in responses if response.result.HasField("volume_list")}
-                unasked = [node for node in ([only] if only else self._store.all(Node)) if node.id not in listed]
+                nodes = [only] if only else self._store.all(Node)
+                unasked = [node for node in nodes if node.id not in listed]
                 if only and responses:
                     unasked = []  # the one node that was asked for has to answer
                 work = partial(complete_listing, self._store, responses, unasked, call.volume_list.name)
                 await in_thread(self._store, work)
             case "volume_create":
-                for response in (each for each in responses if each.result.HasField("volume_create")):
+                created = [each for each in responses if each.result.HasField("volume_create")]
+                for response in created:
                     await self._record_creation(call.volume_create, response.node_id)
                     describe(self._store, response.node_id, response.result.volume_create)
             case "volume_remove":
                 name = call.volume_remove.name
-                for response in () if call.volume_remove.team else responses:
-                    if response.result.error.code == "NOT_FOUND" and copy_on(self._store, name, response.node_id):
-                        response.result.ClearField("error")  # only its record was left
-                        response.result.volume_remove.SetInParent()
+                if not call.volume_remove.team:
+                    self._accept_missing(name, responses)
                 await self._record_removals(
                     {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
                 )
@@ -148,9 +150,17 @@ class VolumeCalls:
                 check = partial(self._inventory.check, is_pruned=partial(_would_prune, call.volume_prune))
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
 
+    def _accept_missing(self, name: str, responses: list[NodeResponse]) -> None:
+        """Counts a removal as successful where only the copy's record was left."""
+        for response in responses:
+            if response.result.error.code == "NOT_FOUND" and copy_on(self._store, name, response.node_id):
+                response.result.ClearField("error")
+                response.result.volume_remove.SetInParent()
+
     async def remove_anonymous(self, run: Task) -> list[str]:
         """Waits until a removed container is gone, and removes its unused anonymous volumes. Returns any warnings."""
-        container, node = run.spec.container, self._store.get(Node, run.node_id)
+        container = run.spec.container
+        node = self._store.get(Node, run.node_id)
         call = NodeCall(volume_prune=VolumePruneCall(only=[f"{anonymous_prefix(run.service_id)}*"]))
         if _COMPOSE_REPLACEMENT in container.labels:
             names = (mount.source for mount in container.mounts if mount.type == MOUNT_TYPE_VOLUME)
@@ -159,7 +169,7 @@ class VolumeCalls:
             return []
         if node_is_up(node):
             with closing(self._store.signal(Service)) as signal, suppress(TimeoutError):
-                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 2000):
+                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000 / 2):  # half of the client's time
                     while self._store.get(Service, run.service_id) and not signal.closed:
                         await signal.wait()
         await self._prepare(call, [node])
@@ -197,7 +207,8 @@ class VolumeCalls:
     async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
         has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
         # The label must not take a team's volume out of the quota.
-        if not has_options and (ANONYMOUS_LABEL not in call.labels or current_call().caller.team):
+        is_exempt = ANONYMOUS_LABEL in call.labels and not current_call().caller.team
+        if not has_options and not is_exempt:
             write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
             with translate_errors(f"cannot record volume {call.name}"):
                 await self._store.update(write, reason="create volume")
@@ -248,13 +259,16 @@ class VolumeCalls:
         """Returns glob patterns for the volumes that services mount, whether or not they have tasks."""
         services = self._store.all(Service)
         specs = [service.spec for service in services]
-        specs += restorable_specs(services, self._store.all(Stack)) if with_rollbacks else ()
+        if with_rollbacks:
+            specs += restorable_specs(services, self._store.all(Stack))
         mounts = (mount for spec in specs for mount in spec.task.container.mounts)
         return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
 
     def _unused_records(self, name: str) -> list[Volume]:
         records = [item for item in self._store.find(Volume, name=name) if not item.stack_id]
-        return [] if records and any(fnmatchcase(name, pattern) for pattern in self._mounted_patterns()) else records
+        if records and any(fnmatchcase(name, pattern) for pattern in self._mounted_patterns()):
+            return []
+        return records
 
     def _drop_records(self, name: str, transaction: Transaction) -> None:
         for record in self._unused_records(name):
@@ -264,11 +278,10 @@ class VolumeCalls:
     async def _may_exist(self, name: str, nodes: Sequence[Node]) -> bool:
         """Returns whether one of the nodes has a volume, or fails to respond."""
         async for responses in self._calls.call_in_waves(nodes, NodeCall(volume_list=VolumeListCall(name=name))):
-            if any(
-                item.result.HasField("error") or any(volume.name == name for volume in item.result.volume_list.volumes)
-                for item in responses
-            ):
-                return True
+            for response in responses:
+                is_listed = any(volume.name == name for volume in response.result.volume_list.volumes)
+                if is_listed or response.result.HasField("error"):
+                    return True
         return False
 
 

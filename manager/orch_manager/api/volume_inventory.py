@@ -40,7 +40,8 @@ class VolumeInventory:
     """Keeps the record of copies and the nodes in step."""
 
     def __init__(self, registry: SessionRegistry, calls: NodeCallClient) -> None:
-        self._registry, self._calls = registry, calls
+        self._registry = registry
+        self._calls = calls
         self._store: Store = registry.store
 
     async def run(self) -> None:
@@ -73,7 +74,9 @@ class VolumeInventory:
             try:
                 with self._store.watch(VolumeCopy) as watch:
                     async for event in watch:
-                        for copy in () if isinstance(event, Resync) else (event.old, event.new):
+                        if isinstance(event, Resync):
+                            continue
+                        for copy in (event.old, event.new):
                             if isinstance(copy, VolumeCopy) and known_state(copy) in OUT_OF_USE:
                                 start(copy.node_id)
             finally:
@@ -105,8 +108,11 @@ class VolumeInventory:
                 partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
                 for first in range(0, len(changes), _CHANGES_PER_WRITE)
             ]
-            for name, below in {volume.name: volume.superseded_below for volume in listed.volumes}.items():
-                if (copy := before.get(name)) and known_state(copy) == CURRENT and copy.generation < below:
+            # A node may know that a copy was replaced when the managers, restored from a backup, do not.
+            notes = {volume.name: volume.superseded_below for volume in listed.volumes}
+            for name, below in notes.items():
+                copy = before.get(name)
+                if copy and known_state(copy) == CURRENT and copy.generation < below:
                     writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
             for write in writes:
                 with translate_errors("cannot record the volumes of a node"):
@@ -145,20 +151,22 @@ def _differences(
     recorded: dict[str, VolumeCopy], listed: VolumeListResult, names: Collection[str], is_pruned: Callable[[str], bool]
 ) -> list[LocalVolume | VolumeCopy]:
     """Returns the records whose copies were removed on purpose, and the volumes whose data has no record."""
-    present, removed = {volume.name for volume in listed.volumes}, set(listed.removed)
-    gone = [
-        copy
-        for name, copy in recorded.items()
-        if name not in present
-        and not copy.HasField("hold")
-        and (name in removed or copy.state == UNUSED or is_pruned(name))
-    ]
-    unknown = [
-        volume
-        for volume in listed.volumes
-        if (volume.name not in recorded or (recorded[volume.name].state == UNUSED and not volume.is_empty))
-        and (volume.name in names if names else _is_worth_recording(volume))
-    ]
+    present = {volume.name for volume in listed.volumes}
+    removed = set(listed.removed)
+    gone = []
+    for name, copy in recorded.items():
+        if name in present or copy.HasField("hold"):
+            continue
+        is_explained = name in removed or copy.state == UNUSED or is_pruned(name)
+        if is_explained:
+            gone.append(copy)
+    unknown = []
+    for volume in listed.volumes:
+        record = recorded.get(volume.name)
+        is_news = record is None or (record.state == UNUSED and not volume.is_empty)
+        is_wanted = volume.name in names if names else _is_worth_recording(volume)
+        if is_news and is_wanted:
+            unknown.append(volume)
     # A node must not be able to fill the store.
     return [*gone, *unknown[: max(0, defaults.FOUND_VOLUME_COPIES - len(recorded))]]
 

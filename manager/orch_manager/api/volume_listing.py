@@ -37,7 +37,8 @@ def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked
     """
 
     def recorded(node_id: str) -> list[str]:
-        copies = reader.find(VolumeCopy, node_id=node_id, **({"volume": name} if name else {}))
+        by_name = {"volume": name} if name else {}
+        copies = reader.find(VolumeCopy, node_id=node_id, **by_name)
         return [copy.volume for copy in copies if copy.state != UNUSED]
 
     for response in responses:
@@ -49,7 +50,8 @@ def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked
             listed.ClearField("removed")
     for node in unasked:
         if volumes := recorded(node.id):
-            responses.append(response := NodeResponse(node_id=node.id, node_hostname=node.description.hostname))
+            response = NodeResponse(node_id=node.id, node_hostname=node.description.hostname)
+            responses.append(response)
             unseen = (LocalVolume(name=volume, driver=LOCAL, is_unseen=True) for volume in volumes)
             response.result.volume_list.volumes.extend(unseen)
     for response in responses:

@@ -42,15 +42,17 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
     is_selected = visible_matches(store, request.filters)
 
     def matches(item: StoreObject) -> bool:
-        return not node_is_up(item) if request.down_nodes and isinstance(item, Node) else is_selected(item)
+        if request.down_nodes and isinstance(item, Node):
+            return not node_is_up(item)
+        return is_selected(item)
 
     def snapshot() -> tuple[int, list[StoreObject]]:
-        return store.index, [
-            item
-            for kind in kinds
-            for item in candidates(store, kind, () if request.down_nodes and kind is Node else request.filters)
-            if matches(item)
-        ]
+        index = store.index
+        items: list[StoreObject] = []
+        for kind in kinds:
+            filters = () if request.down_nodes and kind is Node else request.filters
+            items += filter(matches, candidates(store, kind, filters))
+        return index, items
 
     def messages(action: WatchAction.ValueType, items: Iterable[tuple[int, StoreObject]]) -> Iterator[WatchEvent]:
         views = ((index, view_of(item, brief=request.brief)) for index, item in items)

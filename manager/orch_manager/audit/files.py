@@ -44,7 +44,8 @@ class AuditFiles:
         fields = {name: getattr(record, name) for name in _FIELDS}
         line = json.dumps(fields, ensure_ascii=False, default=list).encode() + b"\n"
         path = self._current.get(category)
-        if path is None or not path.exists() or path.stat().st_size + len(line) > self._file_bytes:
+        has_room = path is not None and path.exists() and path.stat().st_size + len(line) <= self._file_bytes
+        if path is None or not has_room:
             path = self._rotate(category)
         with path.open("a+b") as file:
             # A crash or a full disk can leave half a line.
@@ -90,6 +91,7 @@ def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
 
 
 def _records(paths: list[Path], after: int) -> Iterator[AuditRecord]:
+    # A file can be skipped if the next one begins at or before `after`.
     start = sum(_first_sequence(path) <= after for path in paths[1:])
     for path in paths[start:]:
         for sequence, line in _lines(path):

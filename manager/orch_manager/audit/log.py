@@ -39,7 +39,8 @@ class AuditLog:
 
     def record(self, entry: AuditEntry) -> None:
         """Records an entry. Only denials and failed anonymous calls are subject to the rate limit."""
-        if entry.denial or (entry.caller.kind is CallerKind.ANONYMOUS and entry.outcome != "OK"):
+        is_anonymous_failure = entry.caller.kind is CallerKind.ANONYMOUS and entry.outcome != "OK"
+        if entry.denial or is_anonymous_failure:
             entry = replace(entry, denial=entry.denial or Denial.NOT_PERMITTED)
             key = (str(entry.caller), entry.method)
             self._failures[key] += 1
@@ -82,8 +83,9 @@ class AuditLog:
             reason=entry.denial or "",
             duration_ms=round(entry.duration_s * 1000),
         )
+        caller_kind = "admin" if is_admin(entry.caller) else entry.caller.kind
         try:
-            self._files.append(f"{'admin' if is_admin(entry.caller) else entry.caller.kind}-{record.decision}", record)
+            self._files.append(f"{caller_kind}-{record.decision}", record)
         except OSError as error:
             # Administrators need the API to repair a full disk, so the call proceeds.
             _log.error("audit.write_failed", reason=error)

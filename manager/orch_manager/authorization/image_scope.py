@@ -47,14 +47,16 @@ def drop_chosen_pins(container: ContainerSpec, stored: ContainerSpec) -> None:
 
 def _local_pins(container: ContainerSpec) -> set[tuple[str, str]]:
     """Returns the name and the pin of each pinned image, unless the image's own registry could have given that pin."""
-    return {
-        (_full_name(item.image), pin)
-        for item in all_images(container)
-        if (pin := item.image_digest)
-        and not ("@" in pin and repository_of(pin) == repository_of(item.image) and can_pin(item.image, pin))
-    }
+    pins = set()
+    for item in all_images(container):
+        pin = item.image_digest
+        is_from_registry = "@" in pin and repository_of(pin) == repository_of(item.image) and can_pin(item.image, pin)
+        if pin and not is_from_registry:
+            pins.add((_full_name(item.image), pin))
+    return pins
 
 
 def _full_name(reference: str) -> str:
     """Returns the short form of a reference with its tag, and with its digest if it has one."""
-    return tagged_name(reference) + "".join(reference.partition("@")[1:])
+    _, at_sign, digest = reference.partition("@")
+    return tagged_name(reference) + at_sign + digest

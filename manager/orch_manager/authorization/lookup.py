@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -36,11 +36,14 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
         NotFound: nothing that the caller may see matches.
         InvalidArgument: the reference is ambiguous.
     """
-    if not reference and kind is Cluster and (clusters := reader.all(Cluster)):
-        return clusters[0]
+    if kind is Cluster and not reference and reader.all(Cluster):
+        return reader.all(Cluster)[0]
     found = _one(reader, kind, reference)
-    if kind is Task and isinstance(found, Service) and is_standalone(found):
-        found = next(iter(current_tasks(found.id, reader.find(Task, service_id=found.id))), found)
+    is_container = isinstance(found, Service) and is_standalone(found)
+    if kind is Task and is_container:  # a container's name also stands for its current run
+        runs = current_tasks(found.id, reader.find(Task, service_id=found.id))
+        if runs:
+            found = runs[0]
     if not isinstance(found, kind):
         raise _not_found(kind, reference)
     return found
@@ -78,7 +81,10 @@ def _one(reader: StoreReader, kind: Kind, reference: str, label: str = "") -> St
     what = f"cannot find {label or label_of(kind)} '{reference}'"
     if not reference:
         raise InvalidArgument(what, "no reference was given", _advice(kind))
-    search = partial(_workloads if kind in (Service, Task) else partial(_objects, kind=kind), reader, reference)
+    if kind in (Service, Task):
+        search = partial(_workloads, reader, reference)
+    else:
+        search = partial(_objects, reader, reference, kind=kind)
     found = search(partial(is_visible, reader))
     if not found:
         is_hidden = current_call().caller.team and search(lambda _item: True)
@@ -91,7 +97,8 @@ def _one(reader: StoreReader, kind: Kind, reference: str, label: str = "") -> St
 
 
 def _objects(reader: StoreReader, reference: str, may_see: _Filter, *, kind: Kind) -> Sequence[StoreObject]:
-    if (exact := reader.get(kind, reference)) is not None and may_see(exact):
+    exact = reader.get(kind, reference)
+    if exact is not None and may_see(exact):
         return [exact]
 
     def names_of(item: StoreObject) -> Names:
@@ -101,7 +108,9 @@ def _objects(reader: StoreReader, reference: str, may_see: _Filter, *, kind: Kin
 
 
 def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequence[StoreObject]:
-    if (exact := reader.get(Service, reference) or reader.get(Task, reference)) is not None and may_see(exact):
+    """Returns the best matches among services and tasks. It scans all tasks only for what may be an ID prefix."""
+    exact = reader.get(Service, reference) or reader.get(Task, reference)
+    if exact is not None and may_see(exact):
         return [exact]
     head, dot, _ = reference.partition(".")
     services = [each for name in {head, reference} for each in reader.find(Service, name=name) if may_see(each)]
@@ -111,13 +120,12 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
     is_contested = bool(dot) and reference in map(name_of, services)
     services += short_names.values()
     items: dict[str, Service | Task] = {service.id: service for service in services}
-    for service in services if dot else ():
-        items.update((task.id, task) for task in reader.find(Task, service_id=service.id))
-    if len(reference) >= SHORTEST_PREFIX and not dot and (may_be_id(reference) or short_names or not services):
-        everything: list[Service | Task] = [*reader.all(Service), *reader.all(Task)]
-        ids_of = _ids_of if _HEX.fullmatch(reference) else lambda item: (item.id,)
-        similar = (item for item in everything if any(each.startswith(reference) for each in ids_of(item)))
-        items.update((item.id, item) for item in similar if may_see(item))
+    may_mean_id = may_be_id(reference) or short_names or not services
+    if dot:
+        for service in services:
+            items.update((task.id, task) for task in reader.find(Task, service_id=service.id))
+    elif may_mean_id and len(reference) >= SHORTEST_PREFIX:
+        items.update((item.id, item) for item in _with_id_prefix(reader, reference) if may_see(item))
 
     def names_of(item: Service | Task) -> Names:
         if isinstance(item, Service):
@@ -125,7 +133,9 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
         if is_standalone(item):
             return Names((item.id,))
         node = None if item.slot else reader.get(Node, item.node_id)
-        slots = [slot_of(item), *([node.description.hostname] if node is not None else [])]
+        slots = [slot_of(item)]
+        if node is not None:  # a global task's slot is its node's ID, for which the host name may stand
+            slots.append(node.description.hostname)
         full = (task_name(item), *(f"{item.service_name}.{slot}" for slot in slots))
         short = tuple(f"{head}.{slot}" for slot in slots if item.service_id in short_names)
         return Names(_ids_of(item), full + short if is_contested else full, short)
@@ -135,21 +145,32 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
     return [*(item for item in found if isinstance(item, Service)), *tasks]
 
 
+def _with_id_prefix(reader: StoreReader, prefix: str) -> Iterator[Service | Task]:
+    may_be_docker_id = _HEX.fullmatch(prefix)
+    everything: list[Service | Task] = [*reader.all(Service), *reader.all(Task)]
+    for item in everything:
+        ids = _ids_of(item) if may_be_docker_id else (item.id,)
+        if any(each.startswith(prefix) for each in ids):
+            yield item
+
+
 def _ids_of(item: Service | Task) -> tuple[str, ...]:
     """Returns an object's ID, followed by the ID of the container that it owns, if any."""
-    owns_container = is_standalone(item) == isinstance(item, Service)
+    # A standalone container keeps its ID over all its runs. Every other task is a container of its own.
+    owns_container = is_standalone(item) if isinstance(item, Service) else not is_standalone(item)
     return (item.id, docker_id(item.id)) if owns_container else (item.id,)
 
 
 def _by_short_name(reader: StoreReader, name: str, may_see: _Filter) -> dict[str, Service]:
     suffix = f"_{name}"
-    return {
-        service.id: service
-        for service in reader.all(Service)
-        if (annotations := service.spec.annotations).name.endswith(suffix)
-        and annotations.labels.get(NAMESPACE_LABEL) == annotations.name.removesuffix(suffix)
-        and may_see(service)
-    }
+    found = {}
+    for service in reader.all(Service):
+        annotations = service.spec.annotations
+        if annotations.name.endswith(suffix):
+            stack = annotations.name.removesuffix(suffix)
+            if annotations.labels.get(NAMESPACE_LABEL) == stack and may_see(service):
+                found[service.id] = service
+    return found
 
 
 def _advice(kind: Kind) -> str:
@@ -159,9 +180,12 @@ def _advice(kind: Kind) -> str:
 def _not_found(kind: Kind, reference: str, denial: Denial | None = None, label: str = "") -> NotFound:
     """Returns the same error whether an object is missing or hidden. Only the audit log can tell."""
     label = label or label_of(kind)
-    why, advice = f"no {label} has this name or ID", _advice(kind)
-    if (team := current_call().caller.team) and kind not in (Node, Cluster):
-        if kind is Network and not starts_with_team(reference, team) and not may_be_id(reference):
+    why = f"no {label} has this name or ID"
+    advice = _advice(kind)
+    team = current_call().caller.team
+    if team and kind not in (Node, Cluster):
+        is_foreign_name = not starts_with_team(reference, team) and not may_be_id(reference)
+        if kind is Network and is_foreign_name:
             advice = not_shared(team, reference).advice
         why += f", or it does not belong to team {team}"
     return NotFound(f"cannot find {label} '{reference}'", why, advice, denial=denial)

@@ -70,7 +70,7 @@ def _is_visible(reader: StoreReader, caller: Caller, item: StoreObject) -> bool:
         return True
     if isinstance(item, Network):
         return item.spec.ingress or may_join(team_of(reader, caller.team), item)
-    return owner_of(item) == caller.team
+    return caller.may_see(owner_of(item))
 
 
 def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
@@ -79,19 +79,24 @@ def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate
     Raises:
         InvalidArgument: a filter is not valid.
     """
-    caller, matches = current_call().caller, predicate(reader, filters)
+    caller = current_call().caller
+    matches = predicate(reader, filters)
     return lambda item: _is_visible(reader, caller, item) and matches(item)
 
 
 def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
     """Filters a node's response, removing the volumes and tasks that the current caller may not read."""
-    if not (team := current_call().caller.team):
+    team = current_call().caller.team
+    if not team:
         return
     for usage in result.disk_usage.usages:
         usage.ClearField("item_bytes")
-    volumes, stats, series = result.volume_list.volumes, result.task_stats.stats, result.usage.series
+    volumes = result.volume_list.volumes
+    stats = result.task_stats.stats
+    series = result.usage.series
     for index in reversed(range(len(volumes))):
-        name, labels = volumes[index].name, volumes[index].labels
+        name = volumes[index].name
+        labels = volumes[index].labels
         if not is_anonymous_of(team, name, labels) and not is_name_visible(reader, Volume, name):
             del volumes[index]
     for index in reversed(range(len(stats))):

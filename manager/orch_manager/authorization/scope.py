@@ -46,7 +46,8 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
 
     While a write is queued, a name can be reassigned to another object or start to match another object's ID prefix.
     """
-    call, context = current_call(), contextvars.copy_context()
+    call = current_call()
+    context = contextvars.copy_context()
 
     def checked(transaction: Transaction) -> _Result:
         check_again(transaction, request)
@@ -90,7 +91,8 @@ class TeamScope:
         elif scope not in (Scope.FILTERED, Scope.UNOWNED):
             raise PermissionDenied(f"cannot serve {method}", f"{caller} is limited to a team", "ask an admin")
         for setting in escalations(request):
-            why, advice = f"it requests {setting}, which no team may", "ask an admin to do it, or leave that out"
+            why = f"it requests {setting}, which no team may"
+            advice = "ask an admin to do it, or leave that out"
             raise PermissionDenied(f"cannot serve {method}", why, advice, denial=Denial.PRIVILEGES)
 
     # ---- requests ------------------------------------------------------------------------------------

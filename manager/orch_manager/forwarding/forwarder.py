@@ -19,7 +19,7 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.authentication import caller_of
-from orch_rpc.errors import OutcomeUnknown, Unavailable, from_status
+from orch_rpc.errors import OutcomeUnknown, Unavailable, from_status, is_from_orch
 from orch_rpc.methods import Method
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected
@@ -65,6 +65,14 @@ class Forwarder:
         self._on_call = on_call
         self._wait_s = wait_s
 
+    def _deadline_s(self, context: _Context) -> float:
+        """Returns when to stop waiting for a leader: before the call's own deadline, so that the caller learns why."""
+        wait_s = self._wait_s
+        remaining_s = context.time_remaining()
+        if remaining_s is not None:
+            wait_s = min(wait_s, max(0.0, remaining_s * 0.9))
+        return asyncio.get_running_loop().time() + wait_s
+
     # ---- unary calls ---------------------------------------------------------------------------------
 
     async def unary(self, method: Method, request: bytes, context: _Context, *, local: LocalHandler) -> bytes:
@@ -80,7 +88,7 @@ class Forwarder:
             Unavailable: no leader accepted the call in time, and it had no effect.
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
-        until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
+        until_s = self._deadline_s(context)
         pause_s = _MIN_BACKOFF_S
         last_failure = ""
         while True:
@@ -95,7 +103,7 @@ class Forwarder:
                 # The presumed leader has died, is not ready yet, or has been replaced.
                 _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
                 if not last_failure:  # a migration may have held the call for a while before the election began
-                    until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
+                    until_s = self._deadline_s(context)
                 last_failure = _NOT_LEADING if isinstance(error, LeaderRequired) else str(error)
                 # Always try a new leader once, even if the deadline expired while waiting for the old one.
                 if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
@@ -135,7 +143,7 @@ class Forwarder:
             Unavailable: there is no leader or it has changed, and the call had no effect.
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
-        until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
+        until_s = self._deadline_s(context)
         found = await self._leader.wait(until_s)
         if found is None:
             raise self._leader.no_leader_error(_failure_summary(method), caller_of(context))
@@ -153,19 +161,21 @@ class Forwarder:
                 yield response
         except asyncio.CancelledError:
             task = asyncio.current_task()
-            if not moved.done() or (task is not None and task.cancelling()):
+            is_cancelled_by_caller = task is not None and task.cancelling()
+            if is_cancelled_by_caller or not moved.done():
                 raise
-            what, reason = f"lost contact with the leader at {found.address}", "another manager has taken over"
+            what = f"lost contact with the leader at {found.address}"
+            reason = "another manager has taken over"
             if not method.writes:
                 raise Unavailable(what, reason, "repeat the command") from None
             raise OutcomeUnknown(what, reason, "check the state before repeating the command") from None
         except grpc.aio.AioRpcError as error:
             try:
                 self._raise_call_error(method, found.address, error)
-            except _RetryableError as nothing:
+            except _RetryableError as retryable:
                 raise Unavailable(
                     _failure_summary(method), "the leader is changing; nothing was done", "try again"
-                ) from nothing
+                ) from retryable
         finally:
             moved.cancel()
             call.cancel()
@@ -184,8 +194,8 @@ class Forwarder:
         trailing: Any = error.trailing_metadata() or ()
         if any(key == NOT_LEADER_KEY for key, _ in trailing):
             raise _RetryableError(_NOT_LEADING) from error
-        if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details:
-            # The error came from the leader, whose messages have three lines. Pass it on unchanged.
+        if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(details):
+            # The error came from the leader. Pass it on unchanged.
             raise from_status(error.code(), details) from error
         self._channels.drop(parse_address(address))
         if never_connected(details):
@@ -207,10 +217,6 @@ class Forwarder:
             f"the leader ({address}) did not answer: {why}",
             "the change may have been applied: check the state before retrying",
         )
-
-
-def _bounded(wait_s: float, remaining_s: float | None) -> float:
-    return wait_s if remaining_s is None else min(wait_s, max(0.0, remaining_s * 0.9))
 
 
 def _failure_summary(method: Method) -> str:

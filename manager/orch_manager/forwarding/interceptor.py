@@ -112,7 +112,7 @@ def _leader_only(local: Any, method: Method, leader: LeaderTracker) -> Any:
 
     async def handle_stream(_requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
         await refuse(context)
-        yield b""
+        yield b""  # never reached, but it makes this a generator
 
     if _streams(local):
         return grpc.stream_stream_rpc_method_handler(handle_stream)

@@ -79,7 +79,8 @@ class LeaderTracker:
         """Waits for the leader's location. Returns None if it is still unknown at event loop time `until_s`."""
         loop = asyncio.get_running_loop()
         while True:
-            changed, found = self._changed, self.locate()
+            changed = self._changed
+            found = self.locate()
             if found is not None or self._status().failure or loop.time() >= until_s:
                 return found
             await self._wait_for(changed, until_s)
@@ -95,7 +96,8 @@ class LeaderTracker:
     async def wait_until_replaced(self, address: str) -> None:
         """Waits until a manager other than the one at `address` is the leader."""
         while True:
-            changed, found = self._changed, self.locate()
+            changed = self._changed
+            found = self.locate()
             if found is not None and (found.here or found.address != address):
                 return
             await self._wait_for(changed)

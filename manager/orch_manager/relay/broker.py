@@ -166,15 +166,14 @@ class RelayBroker:
             )
         relay.opened.set()
         await context.write(RelayDown(call=relay.call))
-        pumps = [
-            asyncio.create_task(self._pump_up(relay, context), name="relay-up"),
-            asyncio.create_task(self._pump_down(relay, context), name="relay-down"),
-            asyncio.create_task(relay.done.wait(), name="relay-done"),
-            asyncio.create_task(relay.session_closed.wait(), name="relay-session"),
-        ]
+        upward = asyncio.create_task(self._pump_up(relay, context), name="relay-up")
+        downward = asyncio.create_task(self._pump_down(relay, context), name="relay-down")
+        caller_gone = asyncio.create_task(relay.done.wait(), name="relay-done")
+        session_gone = asyncio.create_task(relay.session_closed.wait(), name="relay-session")
+        pumps = [upward, downward, caller_gone, session_gone]
         try:
-            await asyncio.wait((pumps[0], *pumps[2:]), return_when=asyncio.FIRST_COMPLETED)
-            if relay.done.is_set() and not pumps[0].done():
+            await asyncio.wait((upward, caller_gone, session_gone), return_when=asyncio.FIRST_COMPLETED)
+            if relay.done.is_set() and not upward.done():
                 if relay.kills_command:
                     await context.write(RelayDown(input=RelayInput(signal=signal.SIGKILL)))
                 await context.write(RelayDown(input=RelayInput(cancel=True)))

@@ -72,11 +72,13 @@ class ImageDelivery:
     async def _transfer(self, what: str, request: FetchImageRequest) -> AsyncGenerator[FetchImagePart]:
         reasons: list[OrchError] = []
         tagged_at_unix_ms = await self._tag_time(request)
-        current = set(request.chains_here)
+        chains_here = set(request.chains_here)
         async for holder in self._holders(request):
-            node_id, hostname, image = holder.node_id, holder.node_hostname, holder.result.image_inspect
+            node_id = holder.node_id
+            hostname = holder.node_hostname
+            image = holder.result.image_inspect
             layers = zip(image.chain_ids, image.layer_bytes, strict=False)  # a faulty node must not fail the call
-            size_bytes = sum(size for chain_id, size in layers if chain_id not in current)
+            size_bytes = sum(size for chain_id, size in layers if chain_id not in chains_here)
             source = ImageSource(hostname=hostname, estimated_bytes=size_bytes, tagged_at_unix_ms=tagged_at_unix_ms)
             yield FetchImagePart(source=source)
             sent_bytes = 0
@@ -95,6 +97,7 @@ class ImageDelivery:
                             return
                 raise Unavailable(what, f"node {hostname} aborted the transfer")
             except OrchError as error:
+                # Another node's archive cannot continue the part that has been sent.
                 if sent_bytes:
                     raise Unavailable(
                         what, f"node {hostname} aborted the transfer: {error}", "it will be retried"
@@ -130,6 +133,7 @@ class ImageDelivery:
         requester = self._store.get(Node, request.node_id)
         desired = normal_architecture(requester.description.platform.architecture) if requester is not None else ""
 
+        # The architectures that the requester's tasks ask for, or else its own.
         preferred = {
             normal_architecture(platform.architecture)
             for task in self._store.find(Task, node_id=request.node_id)
@@ -146,12 +150,12 @@ class ImageDelivery:
         others = []
         async for responses in self._calls.call_in_waves(nodes, query):
             for response in responses:
-                if response.result.HasField("image_inspect") and is_usable(
-                    image := response.result.image_inspect.image
-                ):
-                    if image.platform.architecture in preferred or "@" not in request.image_id:
-                        yield response
-                    else:
-                        others.append(response)
+                image = response.result.image_inspect.image
+                if not response.result.HasField("image_inspect") or not is_usable(image):
+                    continue
+                if image.platform.architecture in preferred or "@" not in request.image_id:
+                    yield response
+                else:
+                    others.append(response)
         for response in others:
             yield response

@@ -46,7 +46,8 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
         yield from all_images(service.spec.task.container)
         yield from all_images(service.previous.spec.task.container)
     for stack in reader.all(Stack):
-        good, target = last_that_ran(stack), rollback_target(stack.current, stack.history)
+        good = last_that_ran(stack)
+        target = rollback_target(stack.current, stack.history)
         next_numbers = {version.number for version in (good, target) if version}
         for version in filter(version_has_run, (stack.current, *stack.history)):
             images = (image for spec in version.spec.services for image in all_images(spec.task.container))

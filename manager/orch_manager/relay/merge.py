@@ -7,7 +7,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_proto.node_pb2 import LogLine
 
@@ -15,6 +15,14 @@ from orch_proto.node_pb2 import LogLine
 WINDOW_S: Final = 1.0
 #: The buffer limit, above which the oldest lines are released immediately.
 _HELD_LINES: Final = 10_000
+
+
+class _HeldLine(NamedTuple):
+    timestamp_unix_ns: int
+    #: Keeps lines with the same timestamp in the order of their arrival.
+    sequence: int
+    due_s: float
+    line: LogLine
 
 
 class LineMerger:
@@ -31,7 +39,7 @@ class LineMerger:
         self._newest_ns: dict[str, int] = {}
         self._now_s = now_s
         self._sequence = 0
-        self._held: list[tuple[int, int, float, LogLine]] = []
+        self._held: list[_HeldLine] = []
 
     @property
     def finished(self) -> bool:
@@ -44,11 +52,11 @@ class LineMerger:
 
     def add(self, node_id: str, lines: Iterable[LogLine]) -> None:
         """Buffers lines from a node."""
-        arrived_s = self._now_s()
+        due_s = self._now_s() + WINDOW_S
         for line in lines:
             self._sequence += 1
             self._newest_ns[node_id] = max(self._newest_ns.get(node_id, 0), line.timestamp_unix_ns)
-            heapq.heappush(self._held, (line.timestamp_unix_ns, self._sequence, arrived_s, line))
+            heapq.heappush(self._held, _HeldLine(line.timestamp_unix_ns, self._sequence, due_s, line))
 
     def finish(self, node_id: str) -> None:
         """Records that one of a node's streams has closed."""
@@ -60,15 +68,17 @@ class LineMerger:
         """Returns the seconds until `take` releases the next line, or None if the buffer is empty."""
         if not self._held:
             return None
-        return max(0.0, self._held[0][2] + WINDOW_S - self._now_s())
+        return max(0.0, self._held[0].due_s - self._now_s())
 
     def take(self) -> list[LogLine]:
         """Returns the lines that no open stream can still precede, and those that have waited long enough."""
         lines = []
         now_s = self._now_s()
         passed_ns = min((self._newest_ns.get(node_id, 0) for node_id in self._open), default=math.inf)
-        while self._held and (
-            self._held[0][0] <= passed_ns or len(self._held) > _HELD_LINES or self._held[0][2] + WINDOW_S <= now_s
-        ):
-            lines.append(heapq.heappop(self._held)[3])
+        while self._held:
+            oldest = self._held[0]
+            must_wait = oldest.timestamp_unix_ns > passed_ns and oldest.due_s > now_s
+            if must_wait and len(self._held) <= _HELD_LINES:
+                break
+            lines.append(heapq.heappop(self._held).line)
         return lines

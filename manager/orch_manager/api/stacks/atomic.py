@@ -13,6 +13,7 @@ from orch_manager.releases.stack_versions import UNSUCCESSFUL
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest
@@ -58,13 +59,14 @@ class AtomicRollbacks:
                 for stack in self._store.all(Stack):
                     follow(stack, _RECONNECT_S)
                 async for event in watch:
-                    for item in [event.new] if isinstance(event, Event) else self._store.all(Stack):
+                    changed = [event.new] if isinstance(event, Event) else self._store.all(Stack)
+                    for item in changed:
                         if isinstance(item, Stack):
                             follow(item, 0)
 
     async def _follow(self, stack_id: str, number: int, grace_s: float) -> None:
         informed_s = self._clock.monotonic_s() + grace_s
-        while (stack := self._store.get(Stack, stack_id)) and stack.current.number == number and is_open(stack):
+        while stack := _with_open_release(self._store, stack_id, number):
             try:
                 await self._step(stack, is_informed=self._clock.monotonic_s() >= informed_s)
             except (Unavailable, OutcomeUnknown):
@@ -74,7 +76,8 @@ class AtomicRollbacks:
                 await asyncio.sleep(_RETRY_S)
 
     async def _step(self, stack: Stack, *, is_informed: bool) -> None:
-        version, now_ms = stack.current, self._clock.unix_ms()
+        version = stack.current
+        now_ms = self._clock.unix_ms()
         if version.atomic.HasField("failure"):
             await self._roll_back(stack, is_informed=is_informed)
         elif version.outcome in UNSUCCESSFUL or (is_informed and is_overdue(version, now_ms)):
@@ -88,12 +91,14 @@ class AtomicRollbacks:
 
     async def _roll_back(self, stack: Stack, *, is_informed: bool) -> None:
         """Acts as the stack's owner, so a refusal names nothing that a member of its team may not see."""
-        version, name = stack.current, name_of(stack)
+        version = stack.current
+        name = name_of(stack)
         role = UserRole.DEPLOY if stack.team else UserRole.ADMIN
         owner = Caller(CallerKind.USER, version.author, user_role=role, team=stack.team)
         calling_as(owner, _METHOD)
         request = ApplyStackRequest(author=version.author, if_version=version.number)
-        request.spec.name, request.rollback.to_version = name, version.atomic.fallback_version
+        request.spec.name = name
+        request.rollback.to_version = version.atomic.fallback_version
         action = AuditAction(f"roll back stack {name} after its atomic deploy failed", f"stack {name}")
         # A service that had to stop first keeps its name until its tasks have exited.
         is_stopping = any(service.pending_delete for service in self._store.find(Service, stack_id=stack.id))
@@ -103,7 +108,8 @@ class AtomicRollbacks:
         except (Unavailable, OutcomeUnknown):
             raise
         except OrchError as error:
-            if (is_stopping and is_recent) or not is_informed:
+            may_pass_later = (is_stopping and is_recent) or not is_informed
+            if may_pass_later:
                 await asyncio.sleep(_RETRY_S)
                 return
             await self._note(stack, AtomicRelease(refusal=error.why or error.what))
@@ -113,8 +119,7 @@ class AtomicRollbacks:
 
     async def _note(self, stack: Stack, news: AtomicRelease) -> None:
         def write(transaction: Transaction) -> None:
-            stored = transaction.get(Stack, stack.id)
-            if stored and stored.current.number == stack.current.number and is_open(stored):
+            if _with_open_release(transaction, stack.id, stack.current.number):
                 edited = transaction.edit(Stack, stack.id)
                 edited.current.atomic.MergeFrom(news)
                 if news.refusal:
@@ -125,3 +130,11 @@ class AtomicRollbacks:
 
         with translate_errors(f"cannot roll back stack {name_of(stack)}"):
             await self._store.update(write, reason=f"give up the release of {name_of(stack)}")
+
+
+def _with_open_release(reader: StoreReader, stack_id: str, number: int) -> Stack | None:
+    """Returns a stack if it is still at this version, and that atomic release is open."""
+    stack = reader.get(Stack, stack_id)
+    if stack is None or stack.current.number != number:
+        return None
+    return stack if is_open(stack) else None

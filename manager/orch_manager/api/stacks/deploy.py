@@ -22,7 +22,7 @@ from orch_manager.api.stacks.kept_secrets import older_secret_warnings
 from orch_manager.api.stacks.parts import Deployment, StackParts
 from orch_manager.api.stacks.pruned_services import prune_services
 from orch_manager.api.stacks.route_ports import set_route_ports
-from orch_manager.api.stacks.snapshots import snapshot
+from orch_manager.api.stacks.snapshots import is_declared, snapshot
 from orch_manager.api.stacks.specs import in_dependency_order
 from orch_manager.api.stacks.volume_warnings import two_writers
 from orch_manager.clock import IdSource
@@ -108,6 +108,7 @@ class DeploymentPlanner:
         self._now_ms = now_ms
         self._restored = restored
         self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
+        #: Services that are written although their spec stays the same.
         self._resumed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
@@ -141,7 +142,7 @@ class DeploymentPlanner:
         members = [Member(write.spec, write.current) for write in writes]
         members += number_pods(self._reader, members, self._context().pruned)
         for write in members:
-            if self._is_done(write.spec, write.current) and not self._request.rollback.run_jobs:
+            if self._is_restored_work(write.spec, write.current) and not self._request.rollback.run_jobs:
                 self._restore_as_completed(write.spec, write.current)
             else:
                 self._service(write.spec, write.current)
@@ -149,9 +150,8 @@ class DeploymentPlanner:
             for item in (*self._result.creates, *self._result.updates, *self._resumed):
                 if isinstance(item, Service):
                     note_restored_release(item, has_run=version_has_run(self._restored))
-        for item in self._result.updates if self._replaced else ():
-            if isinstance(item, Service) and item.spec.mode != (self._reader.get(Service, item.id) or item).spec.mode:
-                item.scaled = False  # the count is part of this release
+        if self._replaced:
+            self._adopt_counts()
         self._handle_undeclared()
         self._write_stack()
         # Added last because resuming changes no spec and must not create a stack version.
@@ -163,6 +163,14 @@ class DeploymentPlanner:
                 item.deploy_request_id = self._request.request_id
         return self._result
 
+    def _adopt_counts(self) -> None:
+        """Makes the changed replica counts part of this release, so that its rollback restores the earlier ones."""
+        for item in self._result.updates:
+            if isinstance(item, Service):
+                stored = self._reader.get(Service, item.id)
+                if stored and stored.spec.mode != item.spec.mode:
+                    item.scaled = False
+
     def _context(self) -> RequestContext:
         secrets = {item.id: item for item in self._result.creates if isinstance(item, Secret)}
         pruned = {service.spec.annotations.name for service in self._undeclared() if self._is_pruned(service)}
@@ -173,11 +181,13 @@ class DeploymentPlanner:
     def _current_stack(self) -> Stack | None:
         stack = next(iter(self._reader.find(Stack, name=self._spec.name)), None)
         if stack is not None and stack.pending_delete:
-            why, users = "it is being removed", pruning.outside_users(self._reader, stack.id)
+            why = "it is being removed"
+            users = pruning.outside_users(self._reader, stack.id)
             for kind in (Network, Secret, Config):
-                for item in (item for item in self._reader.find(kind, stack_id=stack.id) if item.id in users):
-                    why += f", but {users[item.id]} still uses its {label_of(kind)} {name_of(item)}"
-                    raise FailedPrecondition(self._what, why, "remove that user, or let it use another one")
+                for item in self._reader.find(kind, stack_id=stack.id):
+                    if item.id in users:
+                        why += f", but {users[item.id]} still uses its {label_of(kind)} {name_of(item)}"
+                        raise FailedPrecondition(self._what, why, "remove that user, or let it use another one")
             raise FailedPrecondition(self._what, why, "wait until it is gone: orch stack ls")
         version = stack.current.number if stack is not None else 0
         if self._request.if_absent and stack is not None:
@@ -206,10 +216,13 @@ class DeploymentPlanner:
         if any(stack_size_problems(version.spec)):
             reason = f"with what is no longer in the file, it exceeds {defaults.STACK_BYTES // defaults.MIB} MiB"
             raise InvalidArgument(self._what, reason, "remove them with --prune, or split the stack")
-        version.number, version.author, version.deployed_at_unix_ms = number + 1, self._request.author, self._now_ms
+        version.number = number + 1
+        version.author = self._request.author
+        version.deployed_at_unix_ms = self._now_ms
         version.source = self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else ""
         if self._restored is not None:
-            version.restored_version, version.request_id = self._restored.number, self._request.request_id
+            version.restored_version = self._restored.number
+            version.request_id = self._request.request_id
             version.message = f"rollback to version {self._restored.number}"
         self._result.version = number + 1
         if self._stack is None:
@@ -236,22 +249,22 @@ class DeploymentPlanner:
         find = partial(self._parts.find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
         if self._restored is not None:
-            is_derived = spec.HasField("autoscale") or partner_of(spec.task)
-            is_scaled = current is not None and current.scaled and not is_derived
-            if current is not None and is_scaled and current.spec.mode != spec.mode and self._changes_release:
+            if current is not None and self._keeps_count(spec, current):
                 spec.mode.CopyFrom(current.spec.mode)
-                kept, earlier = (
-                    item.mode.replicated.replicas or item.mode.replicated_job.total_completions
-                    for item in (spec, desired)
-                )
-                self._result.warnings.append(
-                    f"service {name} stays scaled to {kept}; version {self._restored.number} had {earlier}"
-                )
+                earlier = f"version {self._restored.number} had {_count(desired)}"
+                self._result.warnings.append(f"service {name} stays scaled to {_count(spec)}; {earlier}")
             return ServiceWrite(respelled(spec, current), current)
         retained = pins_of(current.spec.task) if current and self._request.resolve_image in ("changed", "never") else {}
         apply_pins({**self._pins, **retained}, spec.task)
         set_route_ports(spec, current, self._pins, self._what)
         return ServiceWrite(respelled(spec, current), current, from_file=True)
+
+    def _keeps_count(self, restored: ServiceSpec, current: Service) -> bool:
+        """Returns whether a rollback leaves a replica count alone, because it was set apart from any release."""
+        is_derived = restored.HasField("autoscale") or partner_of(restored.task)
+        if is_derived or not current.scaled:
+            return False
+        return current.spec.mode != restored.mode and self._changes_release
 
     @cached_property
     def _changes_release(self) -> bool:
@@ -259,33 +272,42 @@ class DeploymentPlanner:
         return bool(self._stack and self._restored and not is_same_release(self._stack.current, self._restored))
 
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
-        if current is not None:
-            restarts = restarts_with(spec.depends_on, self._replaced)
-            restarts |= self._is_done(spec, current) and not is_job(current) and not self._is_retry
-            spec.task.force_update = current.spec.task.force_update + restarts
         if current is None:
             self._create_service(spec)
-        elif current.is_retiring:
+            return
+        spec.task.force_update = current.spec.task.force_update
+        # Completed work gets here only with --run-jobs. A job then gets a new run, but a one-shot task needs a restart.
+        repeats_one_shot = self._is_restored_work(spec, current) and not is_job(current) and not self._is_retry
+        if repeats_one_shot or restarts_with(spec.depends_on, self._replaced):
+            spec.task.force_update += 1
+        if current.is_retiring:
             self._take_back(current, spec)
-        elif current.spec == spec and self._needs_new_run(current):
+        elif current.spec == spec:
+            self._keep_service(current)
+        else:
+            self._change_service(current, spec)
+
+    def _keep_service(self, current: Service) -> None:
+        """Deploys an unchanged spec, which still runs a job again and retries what has failed."""
+        if self._needs_new_run(current):
             edited = with_new_run(current, self._now_ms)
             self._resumed.append(edited)
             change = FieldChange(
                 path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
             )
             self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
-        elif current.spec == spec and is_paused_by_failure(current):
+        elif is_paused_by_failure(current):
             edited, change = with_update_resumed(current, self._now_ms)
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
-        elif current.spec == spec and self._restored and current.update_status.state in _AFTER_ROLLBACK:
+        elif self._restored and current.update_status.state in _AFTER_ROLLBACK:
             # What the service did on its own is now the desired state, and no longer a failure.
             edited = copy_of(current)
             edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
             self._review(edited)
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
-        elif current.spec == spec:
+        else:
             restarted = copy_of(current)
             if is_waiting(current):
                 # Restart the wait, because this deploy may have changed the dependencies.
@@ -294,8 +316,6 @@ class DeploymentPlanner:
             if restarted != current or (self._restored and has_fallback(current)):
                 self._resumed.append(restarted)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
-        else:
-            self._change_service(current, spec)
 
     def _create_service(self, spec: ServiceSpec) -> Service:
         new = Service(
@@ -322,7 +342,7 @@ class DeploymentPlanner:
     def _one_shots(self) -> set[str]:
         return completed_in_history(self._stack, self._restored) if self._stack and self._restored else set()
 
-    def _is_done(self, spec: ServiceSpec, current: Service | None) -> bool:
+    def _is_restored_work(self, spec: ServiceSpec, current: Service | None) -> bool:
         """Returns whether this is a rollback, and the spec a job or one-shot task."""
         return self._restored is not None and (runs_once(spec, current) or spec.annotations.name in self._one_shots)
 
@@ -374,6 +394,7 @@ class DeploymentPlanner:
         fields = field_changes(current.spec, spec, self._network_names)
         in_place = edited.spec_version == current.spec_version or effects.only_limits_differ(current.spec, spec)
         replaces = (is_job(current) and not is_scheduled(edited)) or not in_place
+        # A new placement replaces tasks only if some of them are now on the wrong node.
         placement = [change for change in fields if change.path.startswith(("deploy.placement", "platform"))]
         if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:
             replaces = True
@@ -386,7 +407,8 @@ class DeploymentPlanner:
     def _review(self, edited: Service) -> None:
         """Deals with trouble that a service had before this deploy, and that the deploy does not end."""
         retry_if_unwell(self._reader, edited, self._now_ms)
-        name, user = name_of(edited), edited.update_status.paused_by
+        name = name_of(edited)
+        user = edited.update_status.paused_by
         if user:
             self._result.warnings.append(
                 f"{user} has paused the update of {name}: `orch service resume {name}` continues it"
@@ -409,13 +431,14 @@ class DeploymentPlanner:
 
     def _undeclared(self) -> list[Service]:
         desired = {spec.annotations.name for spec in self._spec.services}
-        return [
-            service
-            for service in self._reader.find(Service, stack_id=self._result.stack_id)
-            if service.spec.annotations.name not in desired
-            and not (service.pending_delete or (self._restored and is_standalone(service)))
-            and not service.spec.task.standalone.like_service_id
-        ]
+        undeclared = []
+        for service in self._reader.find(Service, stack_id=self._result.stack_id):
+            if name_of(service) in desired or not is_declared(service):
+                continue
+            if self._restored and is_standalone(service):
+                continue  # no version lists containers, so every rollback would prune them
+            undeclared.append(service)
+        return undeclared
 
     def _is_pruned(self, undeclared: Service) -> bool:
         if undeclared.is_retiring:
@@ -442,3 +465,7 @@ class DeploymentPlanner:
         prune_services(self._reader, self._stack, pruned, self._result, self._now_ms)
         if self._request.prune:
             self._parts.prune(kept)
+
+
+def _count(spec: ServiceSpec) -> int:
+    return spec.mode.replicated.replicas or spec.mode.replicated_job.total_completions

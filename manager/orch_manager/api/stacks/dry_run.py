@@ -73,7 +73,8 @@ class _Rollout:
         self._plan = PlacementPlan(service_name=context.service.spec.annotations.name)
         self._plan.stops_at_canary = has_canary(context.service)
         self._slots = Slots(context)
-        actions = (jobs.decide if is_job(context.service) else slots.decide)(context).actions
+        decide = jobs.decide if is_job(context.service) else slots.decide
+        actions = decide(context).actions
         stopped = {
             action.task.id
             for action in actions
@@ -84,31 +85,42 @@ class _Rollout:
             nodes.drop_task(task_id)
         #: Tasks that need a node, by slot.
         self._pending = {action.slot: self._new_task(action.slot) for action in actions if isinstance(action, Create)}
-        moved = (slot for slot, live in self._slots.live.items() if all(t.id in self._slots.deferred for t in live))
-        self._pending.update({slot: self._new_task(slot) for slot in moved})
+        for slot, live in self._slots.live.items():
+            if all(task.id in self._slots.deferred for task in live):
+                self._pending[slot] = self._new_task(slot)
         self._leaving: dict[Slot, LeavingTask] = {}
         #: Tasks that the update replaces, by slot.
         self._old: dict[Slot, list[Task]] = {}
+        outdated = self._survey_slots(stopped)
+        if context.service.update_status.state in PAUSED:
+            outdated = []
+        self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
+        self._plan.replaced = len(outdated)
+
+    def _survey_slots(self, stopped: set[str]) -> list[Slot]:
+        """Notes which tasks leave, and which still need a node. Returns the slots that the update must replace."""
         outdated = []
         for slot, live in self._slots.live.items():
             left = [task for task in live if task.id not in stopped]
-            self._plan.stopped += not left and slot not in self._pending
-            if not left and len(self._leaving) < _MOST_LEAVING:
-                node = context.nodes.get(live[0].node_id, Node()).description.hostname
-                self._leaving[slot] = self._plan.leaving.add(
-                    slot=live[0].slot, node=node, is_replaced=slot in self._pending
-                )
+            if not left:
+                self._note_leaving(slot, live[0])
             self._old[slot] = [task for task in left if rolling_update.needs_replacement(self._slots, task)]
             current = [task for task in left if task not in self._old[slot]]
             if current and current[0].status.state < task_states.ASSIGNED:
                 self._pending[slot] = self._new_task(slot)
                 self._make_way(slot)
-            elif left and not current and slot not in self._pending and self._slots.accepts_new_task(slot):
+            is_outdated = left and not current and slot not in self._pending
+            if is_outdated and self._slots.accepts_new_task(slot):
                 outdated.append(slot)
-        if context.service.update_status.state in PAUSED:
-            outdated = []
-        self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
-        self._plan.replaced = len(outdated)
+        return outdated
+
+    def _note_leaving(self, slot: Slot, task: Task) -> None:
+        is_replaced = slot in self._pending
+        if not is_replaced:
+            self._plan.stopped += 1
+        if len(self._leaving) < _MOST_LEAVING:
+            node = self._context.nodes.get(task.node_id, Node()).description.hostname
+            self._leaving[slot] = self._plan.leaving.add(slot=task.slot, node=node, is_replaced=is_replaced)
 
     def _new_task(self, slot: Slot) -> Task:
         return _new_task(self._context.service, slot, self._networks, self._context.now_ms)
@@ -156,7 +168,7 @@ class _Rollout:
     def result(self) -> PlacementPlan:
         """Returns the service's plan. Slots behind a stalled batch count as unplaced."""
         self._plan.unplaced = len(self._pending) + len(self._queue)
-        if self._slots.nodes == {}:
+        if self._slots.nodes == {}:  # a global service for which no node is eligible
             requirements = Requirements.from_task(self._new_task(1))
             self._plan.explanation = explain(
                 Counter(first_rejection(requirements, info)[1] for info in self._nodes.infos.values())
@@ -213,7 +225,8 @@ class DryRun:
             # A stopping task is about to free its resources.
             if task_states.should_run(task) or task_states.is_terminal(task):
                 nodes.put_task(task, now_ms)
-        self._networks, after = networks, PendingState(reader)
+        self._networks = networks
+        after = PendingState(reader)
         for item in written:
             after.set(type(item), item.id, item)
         pods = ([mate for mate in pod_services(after, services[key]) if not is_leaving(mate)] for key in service_ids)
@@ -221,10 +234,12 @@ class DryRun:
         self._pods = {mate.id: pod for pod in pods if len(pod) > 1 for mate in pod}
         #: The IDs of their present tasks, by service and slot.
         self._old_ids: defaultdict[tuple[str, Slot], list[str]] = defaultdict(list)
-        for task in (task for key in self._pods for task in reader.find(Task, service_id=key)):
-            self._old_ids[task.service_id, slot_of(task)].append(task.id)
+        for service_id in self._pods:
+            for task in reader.find(Task, service_id=service_id):
+                self._old_ids[task.service_id, slot_of(task)].append(task.id)
         self._rollouts: dict[str, _Rollout] = {}
-        for service in (services[service_id] for service_id in service_ids):
+        for service_id in service_ids:
+            service = services[service_id]
             context = service_context(reader, _at_pace_of_pod(after, service), nodes_by_id, now_ms)
             if service.pending_delete or service.is_skipped:
                 for task in context.tasks:
@@ -240,7 +255,10 @@ class DryRun:
             placements = self._place_pods([task for task in pending if task.service_id in self._pods])
             alone = [task for task in pending if task.service_id not in self._pods]
             placements += place(alone, self._nodes, self._now_ms).placements
-            moving = {each.task.service_id for each in placements if self._rollouts[each.task.service_id].record(each)}
+            moving = set()
+            for placement in placements:
+                if self._rollouts[placement.task.service_id].record(placement):
+                    moving.add(placement.task.service_id)
             if not moving and len(active) == len(self._rollouts):
                 return
             # Retry stalled services after the others finish, because resources may have been freed.
@@ -249,8 +267,11 @@ class DryRun:
     def _place_pods(self, pending: Sequence[Task]) -> list[Placement]:
         """Replaces the whole pod of each task, and returns the placements of these tasks."""
         placed: dict[str, Placement] = {}
-        for task in (task for task in pending if task.id not in placed):
-            members, slot = self._pods[task.service_id], slot_of(task)
+        for task in pending:
+            if task.id in placed:
+                continue  # with another member of its pod
+            members = self._pods[task.service_id]
+            slot = slot_of(task)
             pod = [_new_task(member, slot, self._networks, self._now_ms) for member in members]
             for new in pod:
                 for task_id in (new.id, *self._old_ids[new.service_id, slot]):

@@ -54,15 +54,18 @@ def _kept(reader: StoreReader, stack: Stack, new: StackVersion) -> list[StackVer
     """
     earlier = [stack.current, *stack.history]
     good = last_that_ran(stack, new)
-    before = good and rollback_target(good, [each for each in earlier if each.number < good.number])
+    before = rollback_target(good, [each for each in earlier if each.number < good.number]) if good else None
     kept: dict[int, StackVersion] = {}
-    counted, size_bytes = {*new.secret_ids.values(), *new.config_ids.values()}, 0
-    for version in {each.number: each for each in (good, before, *earlier) if each}.values():
+    counted = {*new.secret_ids.values(), *new.config_ids.values()}
+    size_bytes = 0
+    by_priority = {each.number: each for each in (good, before, *earlier) if each}
+    for version in by_priority.values():
         ids = {*version.secret_ids.values(), *version.config_ids.values()} - counted
         contents = (reader.get(Secret, each) or reader.get(Config, each) for each in ids)
         counted |= ids
         size_bytes += version.ByteSize() + sum(len(item.spec.data) for item in contents if item)
-        if kept and (len(kept) == defaults.STACK_HISTORY - 1 or size_bytes > defaults.STACK_HISTORY_BYTES):
+        is_full = len(kept) == defaults.STACK_HISTORY - 1 or size_bytes > defaults.STACK_HISTORY_BYTES
+        if kept and is_full:
             break
         kept[version.number] = version
     return [kept[number] for number in sorted(kept, reverse=True)]
@@ -100,6 +103,10 @@ class RequestSeries:
     #: The stack version that the series created, or 0 if it has not changed anything yet.
     version: int = 0
 
+    def is_continued_by(self, request: RequestOrigin, step: DeployStep, object_id: str) -> bool:
+        """Returns whether a request keeps to the order of the steps, and is the first to write its object."""
+        return step >= self.step and self.requests.get(object_id, request) is request
+
 
 class SeriesTracker:
     """Groups requests into deploys, because Docker's client signals neither the start nor the end of one.
@@ -119,8 +126,9 @@ class SeriesTracker:
         self._open = {key: series for key, series in self._open.items() if series.last_unix_ms >= oldest_ms}
         step = DeployStep.ROLLBACK if request.is_rollback else step
         series = self._open.get((stack_id, request.author))
-        if series is None or step < series.step or series.requests.get(object_id, request) is not request:
+        if series is None or not series.is_continued_by(request, step, object_id):
             series = self._open[stack_id, request.author] = RequestSeries()
-        series.step, series.last_unix_ms = step, now_ms
+        series.step = step
+        series.last_unix_ms = now_ms
         series.requests[object_id] = request
         return series

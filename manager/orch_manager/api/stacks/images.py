@@ -111,47 +111,41 @@ async def resolve_images(
         FailedPrecondition: an image was not found on any node or in its registry.
         Unavailable: no node is ready.
     """
+    running = running or {}
     facts = ResolvedImages(pins=dict(existing))
     desired = sorted(policies.keys() - existing.keys())
     if not desired:
         return facts
     started_s = asyncio.get_running_loop().time()
     await _wait_for_nodes(calls, what)
-    search = partial(_search, calls, running=running or {}, started_s=started_s)
+    search = partial(_search, calls, running=running, started_s=started_s)
     found, all_attached = await search(desired, trusted=True)
 
     async def ask_other_nodes(references: list[str]) -> None:
-        found.update((await search(references, trusted=False))[0])
+        more, _ = await search(references, trusted=False)
+        found.update(more)
 
-    local = {key for key in desired if policies[key] == "never" or _known_id(key, running or {}).startswith("sha256:")}
+    # No registry can supply these, so the untrusted nodes are asked at once.
+    local = {key for key in desired if policies[key] == "never" or _known_id(key, running).startswith("sha256:")}
     await ask_other_nodes([reference for reference in sorted(local) if not found[reference]])
-    if never := [reference for reference in desired if not found[reference] and policies[reference] == "never"]:
+    never = [reference for reference in desired if not found[reference] and policies[reference] == "never"]
+    if never:
         raise FailedPrecondition(
             what, f"image {never[0]} is on no node, and its pull_policy is never", _advice(never[0])
         )
     # An image that is only on untrusted workers must not shadow the one in the registry.
     doubtful = {key for key in desired if not found[key] or (found[key][0].unconfirmed and policies[key] != "never")}
     requested = [reference for reference in desired if reference in doubtful or policies[reference] == "always"]
-    remote, unresolved = ([], requested) if offline else (requested, [])
-    facts.pins.update({item: (running or {}).get(item, Pin("(not resolved)")) for item in unresolved})
-    responses = await _in_batches(
-        lambda reference: resolve_in_registry(calls, reference, what, credentials_for(reference)),
-        remote,
-        return_exceptions=True,
-    )
     failures: dict[str, BaseException] = {}
-    for reference, response in zip(remote, responses, strict=True):
-        if isinstance(response, ImageResolveResult):
-            facts.pins[reference] = Pin(response.pinned_reference)
-        elif isinstance(response, OrchError) and (current := (running or {}).get(reference)):
-            facts.pins[reference] = current
-            facts.warnings.append(
-                f"{response.why}; keeping the image that the stack runs, {current.digest.rpartition('@')[2][:19]}"
-            )
-        elif policies[reference] == "always":
-            raise response
-        else:
-            failures[reference] = response
+    if offline:
+        facts.pins.update({reference: running.get(reference, Pin("(not resolved)")) for reference in requested})
+    else:
+        responses = await _in_batches(
+            lambda reference: resolve_in_registry(calls, reference, what, credentials_for(reference)),
+            requested,
+            return_exceptions=True,
+        )
+        failures = _pin_responses(facts, dict(zip(requested, responses, strict=True)), policies, running)
     await ask_other_nodes(sorted(failures.keys() - local))
     for reference in desired:
         if reference not in facts.pins:
@@ -163,6 +157,28 @@ async def resolve_images(
     if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
+
+
+def _pin_responses(
+    facts: ResolvedImages,
+    responses: Mapping[str, ImageResolveResult | BaseException],
+    policies: Mapping[str, str],
+    running: Mapping[str, Pin],
+) -> dict[str, BaseException]:
+    """Pins what the registries have resolved. Returns the failures that an image on a node may still make up for."""
+    failures = {}
+    for reference, response in responses.items():
+        if isinstance(response, ImageResolveResult):
+            facts.pins[reference] = Pin(response.pinned_reference)
+        elif isinstance(response, OrchError) and reference in running:
+            facts.pins[reference] = running[reference]
+            digest = running[reference].digest.rpartition("@")[2]
+            facts.warnings.append(f"{response.why}; keeping the image that the stack runs, {digest[:19]}")
+        elif policies[reference] == "always":
+            raise response
+        else:
+            failures[reference] = response
+    return failures
 
 
 def _skipped_sources(down: Iterable[Node], references: Sequence[str]) -> list[str]:
@@ -188,7 +204,7 @@ async def check_restorable(
     wanted = {pin.digest: name for spec in restored for name, pin in pins_of(spec).items()}
     for digest in sorted(wanted.keys() - present):
         if "@" in digest:
-            continue
+            continue  # a node can pull it again
         try:
             await resolve_images(calls, {digest: "never"}, what=what, existing={})
         except FailedPrecondition as error:
@@ -314,17 +330,20 @@ async def _search(
             found[reference] += more
         is_complete = not any(to_ask(absent, reference) for reference in references)
         waited_s = asyncio.get_running_loop().time() - started_s
-        if is_complete or waited_s >= (_NEWER_WAIT_S if all(found.values()) else _ATTACH_WAIT_S):
-            return {
-                key: found[key] if trusted else _known_or_all(key, found[key], running) for key in found
-            }, is_complete
+        limit_s = _NEWER_WAIT_S if all(found.values()) else _ATTACH_WAIT_S
+        if is_complete or waited_s >= limit_s:
+            if not trusted:
+                found = {reference: _known_or_all(reference, found[reference], running) for reference in found}
+            return found, is_complete
         await asyncio.sleep(_POLL_S)
     return found, True
 
 
 async def _find(calls: NodeCallClient, nodes: Sequence[Node], reference: str) -> list[ImageSummary]:
     """Returns the images that nodes have under a name. An ID means the same image everywhere, so one is enough."""
-    call, images = NodeCall(image_inspect=ImageInspectCall(reference=(name := unambiguous(reference)))), []
+    name = unambiguous(reference)
+    call = NodeCall(image_inspect=ImageInspectCall(reference=name))
+    images = []
     async for responses in calls.call_in_waves(nodes, call):
         claimed = (response.result.image_inspect.image for response in responses)
         images += [

@@ -25,7 +25,8 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
         for route in service.spec.endpoint.routes
         if route.certificate_id and not service.pending_delete
     }
-    for route in (route for spec in version.spec.services for route in spec.endpoint.routes if route.certificate_id):
+    routes = [route for spec in version.spec.services for route in spec.endpoint.routes if route.certificate_id]
+    for route in routes:
         if present := certified.get(route.host):
             route.certificate, route.certificate_id = present.certificate, present.certificate_id
             kept.add(route.certificate)
@@ -53,7 +54,8 @@ def older_secret_warnings(reader: StoreReader, stack_id: str, version: StackVers
     swaps += [(use.secret_name, use.secret_id, now.secret_id) for use, now in _uses(reader, stack_id, version)]
     names = set()
     for name, restored_id, present_id in swaps:
-        restored, present = reader.get(Secret, restored_id), reader.get(Secret, present_id)
+        restored = reader.get(Secret, restored_id)
+        present = reader.get(Secret, present_id)
         if restored and present and restored.meta.created_at_unix_ms < present.meta.created_at_unix_ms:
             names.add(name)
     advice = "--keep-secrets prevents that; afterwards, deploy the newer content again"

@@ -127,7 +127,9 @@ class StackMembership:
         if series.version != stack.current.number or stack.current.message != _MESSAGE:
             series.version = stack.current.number + 1
             version = snapshot(transaction, stack.id, stack.annotations.name)
-            version.number, version.author, version.message = series.version, request.author, _MESSAGE
+            version.number = series.version
+            version.author = request.author
+            version.message = _MESSAGE
             version.keeps_retiring = stack.current.keeps_retiring
             push_version(transaction, stack, version)
         is_undone = new is None or (isinstance(new, Service) and new.update_status.state in ROLLBACK_STATES)

@@ -76,8 +76,12 @@ class StackParts:
         restored: StackVersion | None,
         what: str,
     ) -> None:
-        self._reader, self._spec, self._result = reader, spec, result
-        self._ids, self._restored, self._what = ids, restored, what
+        self._reader = reader
+        self._spec = spec
+        self._result = result
+        self._ids = ids
+        self._restored = restored
+        self._what = what
         self._subnets = SubnetPlan(reader)
         #: The IDs of the objects that services may use, by name.
         self.networks: dict[str, str] = {}
@@ -150,7 +154,8 @@ class StackParts:
                 f"network {spec.annotations.name} is unchanged: {', '.join(fixed)} of a network cannot "
                 "change; remove the stack first to recreate it"
             )
-            spec, differing = current.spec, []
+            spec = current.spec
+            differing = []
         if differing or current.pending_delete:
             edited = copy_of(current)
             edited.spec.CopyFrom(spec)
@@ -171,8 +176,8 @@ class StackParts:
         if is_kept and (current is None or current.spec.templated != spec.templated):
             why = "has no stored content to keep" if current is None else "needs its content for a new template_driver"
             raise FailedPrecondition(self._what, f"{SCHEMA[kind].label} {name} {why}", "deploy it with orch deploy")
-        same = is_kept or (current is not None and hmac.compare_digest(current.spec.data, spec.data))
-        if same and current.spec.templated == spec.templated:
+        has_same_data = is_kept or (current is not None and hmac.compare_digest(current.spec.data, spec.data))
+        if has_same_data and current.spec.templated == spec.templated:
             known[name] = current.id
             if current.spec.annotations != spec.annotations:
                 edited = copy_of(current)
@@ -219,8 +224,9 @@ class StackParts:
         """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
         found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
         if found is not None and found.stack_id not in ("", self._result.stack_id):
-            self.own(Volume, spec.annotations.name)
-        if (owner := owner_by_name(self._reader, Volume, spec.annotations.name)) != self._result.team:
+            self.own(Volume, spec.annotations.name)  # raises, because it is another stack's
+        owner = owner_by_name(self._reader, Volume, spec.annotations.name)
+        if owner != self._result.team:
             why = (
                 f"volume {spec.annotations.name} belongs to {describe_owner(owner)}, "
                 f"and the stack to {describe_owner(self._result.team)}"
@@ -231,6 +237,7 @@ class StackParts:
         if found is None:
             new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
             self._result.creates.append(new)
+            # A volume that has data but no record is adopted, and must not be reported as new.
             exists = current_copies(self._reader, spec.annotations.name)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE if exists else ChangeKind.CHANGE_KIND_CREATE, new)
         elif found.spec != spec or found.stack_id != self._result.stack_id:

@@ -29,7 +29,8 @@ def prune_services(
     reasons = stop_first_reasons(reader, useful, written)
     retiring = {service.id: service for service in useful if service.id not in reasons}
     removed = [as_removed(service, now_ms) for service in pruned if service.id not in retiring]
-    if retiring and (reason := _lack_of_room(reader, [*removed, *written], [*retiring.values()], now_ms)):
+    reason = _lack_of_room(reader, [*removed, *written], [*retiring.values()], now_ms) if retiring else ""
+    if reason:
         reasons |= dict.fromkeys(retiring, reason)
         retiring = {}
     for service in pruned:

@@ -55,26 +55,24 @@ def marked_networks(reader: StoreReader, stack_id: str, declared: Collection[str
 def marked_contents(owned: Collection[Secret | Config], declared: Collection[str]) -> Iterator[Secret | Config]:
     """Yields marked copies of the secrets or configs whose names are not ``declared``, and of their old versions."""
     for item in owned:
-        name, labels = item.spec.annotations.name, item.spec.annotations.labels
+        name = item.spec.annotations.name
+        labels = item.spec.annotations.labels
         if name in declared or PRUNED_LABEL in labels:
             continue
         if SUPERSEDED_LABEL in labels and any(
             superseded_name(declared_name, item.id) == name for declared_name in declared
         ):
-            continue
+            continue  # an earlier content of one that is still declared
         yield marked(item, keep_for_rollback=True)
 
 
 def outside_users(reader: StoreReader, stack_id: str, kept_service_ids: Collection[str] = ()) -> dict[str, str]:
     """Names a user for each object ID that other stacks use, or the one-off containers or kept services of this one."""
-    return {
-        object_id: mention(service.spec) if is_visible(reader, service) else HIDDEN_SERVICE
-        for service in reader.all(Service)
-        if (
-            service.stack_id != stack_id
-            or service.spec.task.standalone.like_service_id
-            or service.id in kept_service_ids
-        )
-        and not service.pending_delete
-        for object_id in used_ids(service.spec)
-    }
+    users = {}
+    for service in reader.all(Service):
+        is_one_off = service.spec.task.standalone.like_service_id
+        is_outside = service.stack_id != stack_id or is_one_off or service.id in kept_service_ids
+        if is_outside and not service.pending_delete:
+            for object_id in used_ids(service.spec):
+                users[object_id] = mention(service.spec) if is_visible(reader, service) else HIDDEN_SERVICE
+    return users

@@ -51,11 +51,10 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
     """
     what = f"cannot compare the versions of stack {request.name}"
     stack = _stack(reader, request.name, what)
-    new = (
-        numbered_version(stack, request.to_version, what)
-        if request.to_version
-        else snapshot(reader, stack.id, request.name)
-    )
+    if request.to_version:
+        new = numbered_version(stack, request.to_version, what)
+    else:
+        new = snapshot(reader, stack.id, request.name)
     if request.from_version:
         old = numbered_version(stack, request.from_version, what)
     elif is_rolled_back(stack):
@@ -69,14 +68,14 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
 
 def _changes(kind: Any, old: StackVersion, new: StackVersion) -> Iterator[ObjectChange]:
     schema = SCHEMA[kind]
-    before, after = (
-        {entry.annotations.name: entry for entry in getattr(version.spec, f"{schema.label}s")} for version in (old, new)
-    )
+    before = {entry.annotations.name: entry for entry in getattr(old.spec, f"{schema.label}s")}
+    after = {entry.annotations.name: entry for entry in getattr(new.spec, f"{schema.label}s")}
     for name in sorted(before | after):
         change = ObjectChange(kind=schema.number, name=name, change=control.CHANGE_KIND_UPDATE)
         if name not in before or name not in after:
             change.change = control.CHANGE_KIND_CREATE if name in after else control.CHANGE_KIND_REMOVE
-            change.fields.extend(route_changes(before.get(name), after.get(name)) if kind is Service else ())
+            if kind is Service:
+                change.fields.extend(route_changes(before.get(name), after.get(name)))
         elif kind in (Secret, Config) and content_ids(old, kind).get(name) != content_ids(new, kind).get(name):
             change.change = control.CHANGE_KIND_REPLACE
         elif before[name] == after[name]:

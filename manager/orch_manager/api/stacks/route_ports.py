@@ -41,11 +41,15 @@ async def read_exposed_ports(
     unpublished = (spec for spec in specs if not tcp_targets(spec.endpoint.ports))
     needy = (spec for spec in unpublished if _without_port(spec) or _check_needs_port(spec))
     for image in sorted({spec.task.container.image for spec in needy}):
-        if "sha256:" not in (digest := (pin := facts.pins[image]).digest):
+        pin = facts.pins[image]
+        digest = pin.digest
+        if "sha256:" not in digest:
             continue  # a plan's placeholder
-        call, found = NodeCall(image_inspect=ImageInspectCall(reference=digest)), []
+        call = NodeCall(image_inspect=ImageInspectCall(reference=digest))
+        found = []
         async for answers in calls.call_in_waves(sources_first(calls.ready_nodes()), call):
-            if found := [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]:
+            found = [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]
+            if found:
                 break
         if found:
             exposed = _exposed(min(found, key=lambda item: item.image.unconfirmed).config_json)
@@ -71,7 +75,8 @@ def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[st
     Raises:
         InvalidArgument: there is not exactly one candidate.
     """
-    image, published = spec.task.container.image, tcp_targets(spec.endpoint.ports)
+    image = spec.task.container.image
+    published = tcp_targets(spec.endpoint.ports)
     candidates = published or pins.get(image, Pin("")).ports
     present = {route_name(route): route.port for route in (current or Service()).spec.endpoint.routes}
     for route in _without_port(spec):
@@ -84,7 +89,9 @@ def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[st
             raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}")
     if _check_needs_port(spec):
         check = spec.task.container.healthcheck.http
-        if (candidates := {route.port for route in spec.endpoint.routes} - {0} or candidates) is None:
+        routed = {route.port for route in spec.endpoint.routes if route.port}
+        candidates = routed or candidates
+        if candidates is None:
             check.port = (current or Service()).spec.task.container.healthcheck.http.port
         elif len(candidates) == 1:
             (check.port,) = candidates

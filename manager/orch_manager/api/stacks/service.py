@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 
@@ -54,6 +55,16 @@ from orch_support import loggers
 _log = loggers.get("control")
 
 
+@dataclass(frozen=True, slots=True)
+class _WantedImages:
+    """What is known about a stack's images before they are resolved, by reference."""
+
+    pull_policies: dict[str, str] = field(default_factory=dict)
+    running: dict[str, Pin] = field(default_factory=dict)
+    #: The pins that need no lookup.
+    retained: dict[str, Pin] = field(default_factory=dict)
+
+
 class StackApi:
     """The handler for stack requests.
 
@@ -82,11 +93,13 @@ class StackApi:
         """
         what = f"cannot {'roll back' if request.HasField('rollback') else 'deploy'} stack {request.spec.name}"
         request, restored = await self._with_restored_spec(request, what)
-        facts, call = await self._prepare(request, what, restored), current_call()
+        facts = await self._prepare(request, what, restored)
+        call = current_call()
 
         def write(transaction: Transaction) -> Deployment:
             deployment = self._compute(transaction, request, facts, restored)
             if request.confirm_grants and any(grant.needs_confirmation for grant in deployment.grants):
+                # Nothing is written until the user has seen the privileges and repeats the request.
                 name = request.spec.name
                 call.action = AuditAction(f"check the privileges of stack {name}", f"stack {name}")
                 return Deployment("", 0, grants=deployment.grants)
@@ -229,25 +242,25 @@ class StackApi:
             services = self._store.find(Service, stack_id=resolve(self._store, Stack, request.spec.name).id)
             tasks = (spec.task for spec in request.spec.services)
             await check_restorable(self._calls, tasks, (service.spec.task for service in services), what)
-        images, running, retained = await in_thread(
-            self._store, lambda: ({}, {}, {}) if restored else self._check(request, what, unbuilt, read_only=read_only)
-        )
+            images = _WantedImages()
+        else:
+            images = await in_thread(self._store, partial(self._check, request, what, unbuilt, read_only=read_only))
         owner_id = next((stack.id for stack in self._store.find(Stack, name=request.spec.name)), CLUSTER)
         login = partial(credentials_for, self._store, owner_id=owner_id, pending=request.logins)
         facts = await resolve_images(
             self._calls,
-            images,
+            images.pull_policies,
             what=what,
-            existing=retained,
-            running=running,
+            existing=images.retained,
+            running=images.running,
             offline=read_only,
             credentials_for=login,
         )
         await read_exposed_ports(self._calls, request.spec.services, facts, what, None if read_only else login)
-        if not read_only and (
-            unknown := await in_thread(self._store, partial(external_without_data, self._store, request.spec))
-        ):
-            await self._inventory.find(unknown)
+        if not read_only:
+            unknown = await in_thread(self._store, partial(external_without_data, self._store, request.spec))
+            if unknown:
+                await self._inventory.find(unknown)
         facts.warnings += await in_thread(self._store, lambda: [*volume_warnings(self._store, request.spec)])
         ports = await in_thread(self._store, lambda: ports_to_try(self._store, request.spec.services))
         if read_only:
@@ -267,8 +280,8 @@ class StackApi:
 
     def _check(
         self, request: ApplyStackRequest, what: str, unbuilt: Sequence[str], *, read_only: bool
-    ) -> tuple[dict[str, str], dict[str, Pin], dict[str, Pin]]:
-        """Checks a stack. Returns the pull policy of each image, the running pins, and the pins to keep."""
+    ) -> _WantedImages:
+        """Checks a stack as far as that is possible without asking nodes."""
         if problems := [*islice(validation.stack(request.spec), validation.MAX_PROBLEMS)]:
             raise InvalidArgument(what, "; ".join(problems), "fix the stack file and try again")
         if request.resolve_image not in ("", "always", "changed", "never"):
@@ -282,7 +295,7 @@ class StackApi:
         containers = [source for service in request.spec.services for source in all_images(service.task.container)]
         # If services share an image, the most eager pull policy wins.
         containers.sort(key=lambda item: (item.pull_policy == "always", item.pull_policy != "never"))
-        return {container.image: container.pull_policy for container in containers}, running, retained
+        return _WantedImages({container.image: container.pull_policy for container in containers}, running, retained)
 
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
         """Returns the current pins of the image references that this deploy leaves unchanged.
@@ -298,7 +311,9 @@ class StackApi:
             pins = pins_of(service.spec.task) if service is not None else {}
             for source in all_images(container):
                 digests.setdefault(source.image, set()).add(pins.get(source.image, Pin("")).digest)
-                if source.image in pins and (source is container or source.image not in running):
+                # The pin of a task's own image wins over that of a mount, because it also has the architecture.
+                has_priority = source is container or source.image not in running
+                if source.image in pins and has_priority:
                     running[source.image] = pins[source.image]
         return {image: pin for image, pin in running.items() if len(digests[image]) == 1}
 

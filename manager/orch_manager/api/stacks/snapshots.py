@@ -101,4 +101,5 @@ def list_externals(spec: StackSpec) -> None:
         filter(None, (route.certificate for item in spec.services for route in item.endpoint.routes))
     )
     for kind, names in used.items():
-        getattr(spec, f"external_{kind}")[:] = sorted(names - {entry.annotations.name for entry in getattr(spec, kind)})
+        defined = {entry.annotations.name for entry in getattr(spec, kind)}
+        getattr(spec, f"external_{kind}")[:] = sorted(names - defined)

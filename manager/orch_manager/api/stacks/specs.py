@@ -14,11 +14,17 @@ def in_dependency_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
     ordered: list[ServiceSpec] = []
 
     # The path is a list because a chain of dependencies can be longer than Python's stack.
+    # It starts with a stand-in that depends on every service.
     path: list[tuple[ServiceSpec | None, Iterator[str]]] = [(None, iter(list(left)))]
     while path:
-        if (name := next(path[-1][1], None)) is None:
-            ordered += filter(None, [path.pop()[0]])
-        elif (spec := left.pop(name, None)) is not None:
+        dependent, dependencies = path[-1]
+        name = next(dependencies, None)
+        if name is None:
+            path.pop()
+            if dependent is not None:
+                ordered.append(dependent)
+        elif name in left:
+            spec = left.pop(name)
             path.append((spec, (dependency.service for dependency in spec.depends_on)))
     return ordered
 

@@ -53,34 +53,39 @@ def _renamed_stack(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
     """Warns about each new volume whose data a removed stack has left under the same keys of volume and service."""
     defined = (volume.annotations.name for volume in spec.volumes)
     new = [name for name in defined if not reader.find(Volume, name=name) and not copies_of(reader, name)]
+    if not new:
+        return
     keys = tuple(name.removeprefix(spec.name) for name in new)
-    copies = [
-        each for each in (reader.all(VolumeCopy) if new else ()) if each.state == CURRENT and each.volume.endswith(keys)
-    ]
+    copies = [each for each in reader.all(VolumeCopy) if each.state == CURRENT and each.volume.endswith(keys)]
     services = {service.annotations.name.removeprefix(spec.name) for service in spec.services}
-    for name in (name for name in new if name.startswith(f"{spec.name}_")):
+    for name in new:
+        if not name.startswith(f"{spec.name}_"):
+            continue  # a name that the file sets does not change with the stack's
         key = name.removeprefix(spec.name)
-        for copy in (copy for copy in copies if copy.volume.endswith(key)):
+        for copy in copies:
+            if not copy.volume.endswith(key):
+                continue
             old = copy.volume.removesuffix(key)
-            if (
-                any(entry.service_name.removeprefix(old) in services for entry in copy.replicas)
-                and not reader.find(Stack, name=old)
-                and is_name_visible(reader, Volume, copy.volume)
-            ):
+            has_same_user = any(entry.service_name.removeprefix(old) in services for entry in copy.replicas)
+            is_left_over = has_same_user and not reader.find(Stack, name=old)
+            if is_left_over and is_name_visible(reader, Volume, copy.volume):
                 yield f"volume {name} starts empty; to use the data of the removed stack {old}, set name: {copy.volume}"
                 break
 
 
 def two_writers(old: Service, created: Iterable[StoreObject]) -> Iterator[str]:
     """Warns if a service that has left the file shares a volume with a new one, as it does after a renaming."""
-    for new in (item for item in created if isinstance(item, Service)):
+    for new in created:
+        if not isinstance(new, Service):
+            continue
         for volume in sorted(_written(old) & _written(new)):
             names = f"{old.spec.annotations.name} and {new.spec.annotations.name}"
             yield f"{names} will both write to volume {volume}, which corrupts a database: use --prune to rename"
 
 
 def _written(service: Service) -> set[str]:
-    if is_job(service) or (desired_tasks(service) == 0 and not service.idle_since_unix_ms):
+    is_stopped = desired_tasks(service) == 0 and not service.idle_since_unix_ms  # a request wakes an idle one
+    if is_job(service) or is_stopped:
         return set()
     task = service.spec.task
     return {mount.source for mount in task.container.mounts if not mount.read_only}.intersection(volume_sources(task))

@@ -80,7 +80,8 @@ class Holds:
     @contextmanager
     def operation(self) -> Iterator[str]:
         """Yields the ID of an operation whose holds last until its switch, or until the block ends."""
-        self._active.add(operation_id := self._ids.new())
+        operation_id = self._ids.new()
+        self._active.add(operation_id)
         try:
             yield operation_id
         finally:
@@ -114,11 +115,13 @@ class Holds:
         return replaced
 
     def _replace(self, transaction: Transaction, task: Task, plan: Plan, new_ids: dict[str, str]) -> str:
-        stopped, target = copy_of(task), node_name(transaction, plan.target)
+        stopped = copy_of(task)
+        target = node_name(transaction, plan.target)
         stopped.desired_state = task_states.SHUTDOWN
         task_states.set_message(stopped, f"volume {', '.join(plan.volumes)} is being written to {target}")
         service = transaction.get(Service, task.service_id)
         if service and task_states.is_serving(task) and has_polling_proxy(service.spec.annotations.labels):
+            # Waiting for the proxy helps only if another task can take the requests.
             serving = filter(task_states.is_serving, transaction.find(Task, service_id=service.id))
             stopped.awaits_proxy = any(other.node_id not in (plan.source, plan.target) for other in serving)
         transaction.update(stopped)
@@ -157,7 +160,10 @@ class Holds:
             for volume in plan.volumes:
                 volume_copies.record_created(transaction, volume, plan.target, holds_data=plan.source == plan.target)
                 copy = copy_on(transaction, volume, plan.target)
-                if plan.source != plan.target and copy and not (copy.state == CURRENT and copy.replicas):
+                if copy is None or plan.source == plan.target:
+                    continue
+                is_in_use = copy.state == CURRENT and copy.replicas
+                if not is_in_use:
                     edited = transaction.edit(VolumeCopy, copy.id)
                     edited.state = DIVERGED if copy.state == CURRENT else SUPERSEDED  # it may keep its own data
                     edited.ClearField("replicas")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
@@ -40,10 +41,23 @@ class Plan:
     is_import: bool = False
 
 
+class _Rejection(NamedTuple):
+    """Why a node cannot take some copies."""
+
+    #: Lower for the nodes that came closer, whose reasons and advice are shown first.
+    rank: int
+    why: str
+    advice: str
+
+
+def _mounts_any(task: Task, volumes: Collection[str]) -> bool:
+    return not set(local_volumes(task)).isdisjoint(volumes)
+
+
 def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list[Task]:
     """Returns the tasks on some nodes that mount one of the volumes, including those that are still stopping."""
     tasks = (task for node_id in dict.fromkeys(node_ids) for task in reader.find(Task, node_id=node_id))
-    return [task for task in tasks if is_on_node(task) and set(local_volumes(task)) & {*volumes}]
+    return [task for task in tasks if is_on_node(task) and _mounts_any(task, volumes)]
 
 
 def names(tasks: Sequence[Task]) -> str:
@@ -71,7 +85,7 @@ def has_file_system(reader: StoreReader, volume: str) -> bool:
 
 
 def check_access(reader: StoreReader, caller: Caller, verb: str, volumes: Collection[str], *node_ids: str) -> None:
-    """Checks that a caller may read or replace some copies, and restart their users.
+    """Checks that a caller may read or replace some volumes, and restart their users on the given nodes.
 
     Raises:
         PermissionDenied: it may not.
@@ -85,7 +99,7 @@ def check_access(reader: StoreReader, caller: Caller, verb: str, volumes: Collec
             advice = f"copy its files with a task, such as: orch run --rm -v {volume}:/data busybox tar c -C /data ."
             raise FailedPrecondition(f"cannot {verb} volume {volume}", why, advice)
     for task in users(reader, volumes, *node_ids):
-        if verb != "export" and not caller.may_see(task.team):
+        if not caller.may_see(task.team):
             raise out_of_scope(caller.team, f"a task that uses volume {', '.join(volumes)}")
 
 
@@ -99,28 +113,39 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
     for task in reader.find(Task, node_id=node_id):
         # A stopped container needs its volumes for its next run.
         is_user = is_standalone(task) or (task_states.should_run(task) and is_on_node(task))
-        if is_user and set(local_volumes(task)) & {*volumes} and (service := reader.get(Service, task.service_id)):
+        if not is_user or not _mounts_any(task, volumes):
+            continue
+        if service := reader.get(Service, task.service_id):
             found[task.service_name, task.slot] = edited = copy_of(task)
             edited.spec.placement.CopyFrom(service.spec.task.placement)
             if is_standalone(task):
                 task_states.pin_to_files(edited, [task])
-    copies = filter(None, (copy_on(reader, volume, node_id) for volume in volumes))
-    for volume, entry in ((copy.volume, entry) for copy in copies for entry in copy.replicas):
-        for service in reader.find(Service, name=entry.service_name):
-            for slot in entry.slots:
-                example = task_states.new_task(service, slot, task_id="", now_ms=0)
-                if volume in local_volumes(example):
-                    found.setdefault((entry.service_name, slot), example)
+    for volume in volumes:
+        for example in _replica_examples(reader, volume, node_id):
+            found.setdefault((example.service_name, example.slot), example)
     for task in list(found.values()):
         for member in _pod_members(reader, task):
             found.setdefault((member.service_name, member.slot), member)
     return list(found.values())
 
 
+def _replica_examples(reader: StoreReader, volume: str, node_id: str) -> Iterator[Task]:
+    """Yields a task for each replica that a copy belongs to, if its service still mounts the volume."""
+    copy = copy_on(reader, volume, node_id) or VolumeCopy()
+    for entry in copy.replicas:
+        for service in reader.find(Service, name=entry.service_name):
+            for slot in entry.slots:
+                example = task_states.new_task(service, slot, task_id="", now_ms=0)
+                if volume in local_volumes(example):
+                    yield example
+
+
 def _pod_members(reader: StoreReader, task: Task) -> Iterator[Task]:
     """Yields a task for each service of a task's pod. They have no ID if that task has none."""
     service = reader.get(Service, task.service_id)
-    for member in pod_services(reader, service) if service else ():
+    if service is None:
+        return
+    for member in pod_services(reader, service):
         yield task_states.new_task(member, task.slot, task_id=f"{task.id}/{member.id}" if task.id else "", now_ms=0)
 
 
@@ -131,7 +156,7 @@ def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str
         FailedPrecondition: they are more than a node copies at once.
     """
     group = [volume]
-    for member in group:
+    for member in group:  # the list grows, because a companion may have companions of its own
         needed = {name for task in dependents(reader, [member], node_id) if task.slot for name in local_volumes(task)}
         copies = (copy_on(reader, name, node_id) for name in sorted(needed.difference(group)))
         group.extend(copy.volume for copy in copies if copy and copy.state == CURRENT)
@@ -203,7 +228,10 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: they cannot.
     """
     tasks = dependents(reader, plan.volumes, plan.source) if plan.source != plan.target else []
-    if tasks and (obstacle := _obstacle(_with_requirements(tasks), _node_infos(reader, [plan.target])[0])):
+    if not tasks:
+        return
+    (target,) = _node_infos(reader, [plan.target])
+    if obstacle := _obstacle(_with_requirements(tasks), target):
         raise FailedPrecondition(plan.what, *obstacle)
 
 
@@ -222,25 +250,32 @@ def suitable_targets(
     # Nothing may mount the volumes yet, but their team must be able to.
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)
-    found, obstacles = [], []
+    found = []
+    obstacles = []
     for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
-        name, copies = info.node.description.hostname, [copy_on(reader, each, info.node.id) for each in volumes]
-        if reason := "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node):
-            obstacles.append((2, f"{name} is {reason}", "add or activate a node"))
+        name = info.node.description.hostname
+        copies = [copy_on(reader, each, info.node.id) for each in volumes]
+        reason = "drained too" if info.node.id in avoided else task_states.unschedulable_reason(info.node)
+        if reason:
+            obstacles.append(_Rejection(2, f"{name} is {reason}", "add or activate a node"))
         elif any(copy and copy.state == CURRENT for copy in copies):
-            obstacles.append((1, f"{name} has a copy of its own", "add a node"))
+            obstacles.append(_Rejection(1, f"{name} has a copy of its own", "add a node"))
         elif kept := next((copy for copy in copies if copy and must_keep(copy.state)), None):
-            obstacles.append((0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
+            obstacles.append(_Rejection(0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif obstacle := _obstacle(tasks, info):
-            obstacles.append((0, *obstacle))
+            obstacles.append(_Rejection(0, *obstacle))
         elif broken := first_violated(constraints, info.node):
-            obstacles.append((1, f"{name} does not meet its team's constraint {broken}", "add a node, or name one"))
+            obstacles.append(
+                _Rejection(1, f"{name} does not meet its team's constraint {broken}", "add a node, or name one")
+            )
         else:
             found.append((info.total, name, info.node.id))
     if not found:
         obstacles.sort()
-        why = "; ".join(why for _, why, _ in obstacles[:3]) or "the cluster has no other node"
-        raise FailedPrecondition(what, f"no node can take it: {why}", obstacles[0][2] if obstacles else "add a node")
+        why = "; ".join(each.why for each in obstacles[:3]) or "the cluster has no other node"
+        raise FailedPrecondition(
+            what, f"no node can take it: {why}", obstacles[0].advice if obstacles else "add a node"
+        )
     return [node_id for *_, node_id in sorted(found)]
 
 
@@ -250,7 +285,8 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
     Raises:
         FailedPrecondition: the constraints of all services that mount the volume exclude it.
     """
-    node, tasks = reader.get(Node, plan.target) or Node(), list(_future_users(reader, plan.volumes))
+    node = reader.get(Node, plan.target) or Node()
+    tasks = list(_future_users(reader, plan.volumes))
     if tasks and all(first_violated(constraints_of(task.spec), node) for task in tasks):
         why = f"its copy is on {node_name(reader, plan.target)}, where {tasks[0].service_name} may not run"
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
@@ -259,7 +295,7 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
 def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
     for service in queries.services(reader):
         example = task_states.new_task(service, 1, task_id="", now_ms=0)
-        if set(local_volumes(example)).intersection(volumes):
+        if _mounts_any(example, volumes):
             yield example
 
 
@@ -281,7 +317,9 @@ def _obstacle(tasks: Sequence[tuple[Task, Requirements]], info: NodeInfo) -> tup
     node = info.node.description.hostname
     for task, requirements in tasks:
         for kind, check in FILTERS:
-            if not (reason := check(requirements, info)) or (kind == "resource" and not task.id):
+            reason = check(requirements, info)
+            is_excused = kind == "resource" and not task.id  # a replica that does not run now needs no room now
+            if not reason or is_excused:
                 continue
             advice = _constraint_advice(task, info.node) if kind == "constraint" else "choose another node"
             return f"{task.service_name} cannot run on {node} ({reason})", advice

@@ -1,4 +1,9 @@
-"""The handler of `Control.TransferVolume`."""
+"""The handler of `Control.TransferVolume`.
+
+A node, the leader or the client can fail at any point, and the volume must then still have its data. So new data goes
+to a staging directory first, and one write to the store switches to it. Whatever can be checked while the volume's
+users still run is checked before they are stopped.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +124,9 @@ class _Transfer:
     """One call."""
 
     def __init__(self, api: VolumeTransferApi, streams: TransferStreams, request: VolumeTransfer) -> None:
-        self._api, self._store, self._holds = api, api.registry.store, api.holds
+        self._api = api
+        self._store = api.registry.store
+        self._holds = api.holds
         self._streams = streams
         self._request = request
         self._verb = "move" if request.kind == request.KIND_EVACUATE else transfer_name(request)
@@ -130,7 +137,8 @@ class _Transfer:
         request = self._request
         with translate_errors(self._what):
             await self._store.read_barrier()
-        source, target = (each and resolve(self._store, Node, each).id for each in (request.source, request.target))
+        source = resolve(self._store, Node, request.source).id if request.source else ""
+        target = resolve(self._store, Node, request.target).id if request.target else ""
         if request.kind == request.KIND_EVACUATE:
             await self._evacuate(source)
             return
@@ -155,7 +163,8 @@ class _Transfer:
 
     async def _holders(self) -> list[str]:
         """Returns the nodes that have the volume's data. Anonymous volumes, for example, are not on record."""
-        name, node_calls = self._request.name, self._api.node_calls
+        name = self._request.name
+        node_calls = self._api.node_calls
         if copies_of(self._store, name):
             return [copy.node_id for copy in current_copies(self._store, name)]
         listing = calls.NodeCall(volume_list=calls.VolumeListCall(name=name))
@@ -170,7 +179,8 @@ class _Transfer:
         return [volume for volume in result.volume_list.volumes if volume.name == name]
 
     async def _is_unused_and_empty(self, name: str, node_id: str) -> bool:
-        if (copy := copy_on(self._store, name, node_id)) is None or copy.state != UNUSED:
+        copy = copy_on(self._store, name, node_id)
+        if copy is None or copy.state != UNUSED:
             return False
         try:
             return all(volume.is_empty for volume in await self._listed(name, node_id))
@@ -198,8 +208,9 @@ class _Transfer:
     # ---- export --------------------------------------------------------------------------------------
 
     async def _export(self, source: str) -> None:
-        name, node = self._request.name, self._name(source)
-        await self._check_access([name], source)
+        name = self._request.name
+        node = self._name(source)
+        await self._check_access([name])  # an export restarts none of its users
         call = RelayCall(volume_read=calls.VolumeReadCall(name=name))
         async with self._streams.open(self._what, source, call) as (reader, found):
             copy = copy_on(self._store, name, source)
@@ -225,20 +236,25 @@ class _Transfer:
     # ---- import --------------------------------------------------------------------------------------
 
     async def _plan_import(self, source: str, target: str) -> Plan:
-        name, holders = self._request.name, await self._holders()
+        name = self._request.name
+        holders = await self._holders()
         if source and source not in holders:
             raise NotFound(self._what, f"node {self._name(source)} has no current copy", "see `orch volume ls`")
         if not source and holders:
-            source = target if target in holders else self._only(holders, "--replaces" if target else "--node")
+            option = "--replaces" if target else "--node"
+            source = target if target in holders else self._only(holders, option)
         if not source and not target:
-            suitable, own = await self._read(planning.suitable_targets, self._what, [name], ""), self._own_node()
+            suitable = await self._read(planning.suitable_targets, self._what, [name], "")
+            own = self._own_node()
             target = own if own in suitable else suitable[0]
         plan = Plan(self._what, (name,), source or target, target or source, self._request.force, is_import=True)
         await self._read(planning.check_replaceable, plan)  # before any advice to add --force
         if not target:
             await self._read(planning.check_default_target, plan)
         copy = copy_on(self._store, name, plan.source)
-        if plan.source != plan.target and not plan.force and not (copy and copy.state == UNUSED):
+        is_unused = copy is not None and copy.state == UNUSED
+        replaces_other_data = plan.source != plan.target and not is_unused
+        if replaces_other_data and not plan.force:
             why = f"its data is on {self._name(plan.source)}, and the import would replace that copy"
             raise FailedPrecondition(self._what, why, _FORCE)
         if not task_states.node_is_up(self._store.get(Node, plan.target)):
@@ -247,7 +263,8 @@ class _Transfer:
         await self._check(plan)
         if plan.source != plan.target and task_states.node_is_up(self._store.get(Node, plan.source)):
             using = await self._read(planning.users, [name], plan.source)
-            if using and (others := (await self._read(planning.with_companions, name, plan.source))[1:]):
+            group = await self._read(planning.with_companions, name, plan.source) if using else ()
+            if others := group[1:]:
                 why = f"{planning.names(using)} also needs {', '.join(others)} on {self._name(plan.source)}"
                 raise FailedPrecondition(self._what, why, f"first run: orch volume move {name} {self._name(target)}")
         return plan
@@ -282,7 +299,8 @@ class _Transfer:
     async def _evacuate(self, source: str) -> None:
         for name in await self._read(planning.movable_volumes, source):
             self._what = f"cannot move volume {name}"
-            if (copy := copy_on(self._store, name, source)) and copy.state == CURRENT:  # or it moved with another
+            copy = copy_on(self._store, name, source)
+            if copy and copy.state == CURRENT:  # or it moved with another
                 try:
                     await self._move(name, source, "", force=False)
                 except (FailedPrecondition, ResourceExhausted) as error:
@@ -294,9 +312,9 @@ class _Transfer:
         old, new = copy_on(self._store, name, source), copy_on(self._store, name, target)
         is_superseded = old is not None and old.state == SUPERSEDED
         is_replaced = old is not None and old.state in REPLACED
-        if (source == target and not is_replaced and source in await self._holders()) or (
-            is_superseded and new and new.state == CURRENT
-        ):
+        is_in_place = source == target and not is_replaced and source in await self._holders()
+        has_moved = is_superseded and new is not None and new.state == CURRENT
+        if is_in_place or has_moved:
             self._streams.say(f"Volume {name} is already on {self._name(target)}.")
             return
         if is_replaced or source == target:
@@ -333,12 +351,14 @@ class _Transfer:
                 raise self._no_current_copy(plan.source)
         needed_bytes = min(sum(found.size_bytes for _, found in sources.values()), defaults.SIZE_MAX_BYTES)
         for target in targets:
-            plan, copies = replace(plan, target=target), []
+            plan = replace(plan, target=target)
+            copies = []
             try:
                 for name, (reader, found) in sources.items():
                     # An empty volume is never worth more than old data.
                     there = copy_on(self._store, name, target)
-                    may_replace = plan.force or (there is not None and there.state == SUPERSEDED and not found.is_empty)
+                    is_superseded = there is not None and there.state == SUPERSEDED
+                    may_replace = plan.force or (is_superseded and not found.is_empty)
                     write = calls.VolumeWriteCall(
                         name=name, exact=True, replace=may_replace, needed_bytes=needed_bytes, labels=found.labels
                     )
@@ -356,7 +376,7 @@ class _Transfer:
         await copy.reader.step()
         written = await copy.writer.step(end_of_data=True)
         original = await copy.reader.reports.get()
-        await copy.reader.reports.get()
+        await copy.reader.reports.get()  # the empty report that ends the call
         if not original.fingerprint or written.fingerprint != original.fingerprint:
             why = f"the copy on {self._name(plan.target)} differs from the original, so it was discarded"
             raise FailedPrecondition(plan.what, why, "check both disks, and that no other program writes to the volume")
@@ -388,13 +408,15 @@ class _Transfer:
 
     async def _stop_users(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
         """Holds the copies, and waits until no program on a reachable node has them mounted."""
-        replaced, clock = await self._holds.take(plan, operation_id), self._api.registry.clock
+        replaced = await self._holds.take(plan, operation_id)
+        clock = self._api.registry.clock
         if replaced:
             self._streams.say(f"Stopping {planning.names([task for task, _ in replaced])}")
         started_s = clock.monotonic_s()
         while True:
             up = [each for each in (plan.source, plan.target) if task_states.node_is_up(self._store.get(Node, each))]
-            if not (using := await self._read(planning.users, plan.volumes, *up)):
+            using = await self._read(planning.users, plan.volumes, *up)
+            if not using:
                 return replaced
             if any(map(task_states.should_run, using)):  # a node has restarted it while it was disconnected
                 replaced += await self._holds.take(plan, operation_id)
@@ -412,7 +434,8 @@ class _Transfer:
 
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
-        source, target = self._name(plan.source) if plan.source != plan.target else "", self._name(plan.target)
+        source = self._name(plan.source) if plan.source != plan.target else ""
+        target = self._name(plan.target)
         for name, size_bytes in sizes.items():
             _log.info("volume.switched", volume=name, source=source, target=target, bytes=size_bytes, by=self._verb)
             result = TransferredVolume(name=name, source=source, target=target, size_bytes=size_bytes)
@@ -427,7 +450,7 @@ class _Transfer:
             while task and _is_starting(task) and clock.monotonic_s() <= deadline_s:
                 await asyncio.sleep(_POLL_S)
                 task = _replacement(self._store, stopped, task.id)
-            if task and (task_states.has_failed(task) or (task_states.should_run(task) and not _has_run(task))):
+            if task and _has_not_started(task):
                 problem = f"{planning.names([task])} has not started: {task.status.error or task.status.message}"
                 if not task.slot:  # the task of a global service, whose copy was replaced
                     await self._warn(problem)
@@ -447,6 +470,10 @@ def _replacement(reader: StoreReader, stopped: Task, task_id: str) -> Task | Non
 
 def _has_run(task: Task) -> bool:
     return task.status.state >= task_states.RUNNING
+
+
+def _has_not_started(task: Task) -> bool:
+    return task_states.has_failed(task) or (task_states.should_run(task) and not _has_run(task))
 
 
 def _is_starting(task: Task) -> bool:

@@ -94,14 +94,16 @@ class TransferStreams:
         """
         while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
             await asyncio.sleep(_WATCH_S)
-        name, session = node_name(self._registry.store, node_id), self._registry.sessions.get(node_id)
+        name = node_name(self._registry.store, node_id)
+        session = self._registry.sessions.get(node_id)
         if session is None:
             raise Unavailable(what, f"node {name} is unreachable", "repeat the command when it is ready: orch node ls")
         async with self._broker.open(node_id, call) as relay:
             self._active_s = self._registry.clock.monotonic_s()
             tasks = [self._group.create_task(self._watch(what, node_id, session))]
             try:
-                end, outputs = NodeEnd(relay), relay.outputs()
+                end = NodeEnd(relay)
+                outputs = relay.outputs()
                 first = await self._next(what, name, outputs)
                 tasks.append(self._group.create_task(self._pump(what, name, outputs, end, tasks[0])))
                 yield end, first.volume
@@ -115,9 +117,9 @@ class TransferStreams:
         if output is None or output.error.code == "UNAVAILABLE":
             raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
         if output.HasField("error"):
-            why, _, advice = output.error.message.rpartition("; ")
+            why, advice = _split_advice(output.error.message)
             kind = type(from_call_error(output.error.code, ""))
-            raise kind(what, f"on {name}: {why or advice}", advice if why else "")
+            raise kind(what, f"on {name}: {why}", advice)
         return output
 
     async def _pump(
@@ -128,19 +130,29 @@ class TransferStreams:
                 await end.reports.put(output.volume)
             elif output.data and end.on_data:
                 await end.on_data(output.data)
-            elif output.HasField("image_transfer") and end.shown is not None and self._outputs.qsize() < 8:
+            elif output.HasField("image_transfer") and end.shown is not None:
+                if self._outputs.qsize() >= _QUEUE_FRAMES // 2:
+                    continue  # progress must not fill the queue of a slow client
                 counts = ImageTransfer(phase=output.image_transfer.phase, done_bytes=output.image_transfer.done_bytes)
                 counts.MergeFrom(end.shown)
-                counts.total_bytes = counts.total_bytes and max(counts.total_bytes, counts.done_bytes)
+                if counts.total_bytes:
+                    counts.total_bytes = max(counts.total_bytes, counts.done_bytes)
                 self._outputs.put_nowait(RelayOutput(image_transfer=counts))
         watching.cancel()
         await end.reports.put(VolumeReport())
 
     async def _watch(self, what: str, node_id: str, session: object) -> None:
         """Fails when the node's session ends. A node that loses power does not close its streams."""
-        limit_s, name = defaults.VOLUME_TRANSFER_IDLE_MS / 1000, node_name(self._registry.store, node_id)
+        limit_s = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
+        name = node_name(self._registry.store, node_id)
         while self._registry.sessions.get(node_id) is session:
             if self._registry.clock.monotonic_s() - self._active_s > limit_s:
                 raise Unavailable(what, f"nothing was copied for {limit_s:g} s", f"check the disk of node {name}")
             await asyncio.sleep(_WATCH_S)
         raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
+
+
+def _split_advice(message: str) -> tuple[str, str]:
+    """Returns the reason and the advice in a node's error. Nodes, those of 0.1.0 included, send them as one text."""
+    why, _, advice = message.rpartition("; ")
+    return (why, advice) if why else (advice, "")
