@@ -182,10 +182,12 @@ async def test_a_deployer_reaches_only_the_teams_volumes(cluster: SimulatedClust
     """Nor does a transfer of one stop an administrator's task that uses it."""
     await cluster.set_team("data")
     deployer = Caller(CallerKind.USER, "dave", "cluster", UserRole.DEPLOY, "data")
-    planning.check_access(cluster.store, deployer, "export", ["data"], "node2")
+    planning.check_access(cluster.store, deployer, VolumeTransfer.KIND_EXPORT, ["data"], "node2")
     for verb, volume in (("import", "data"), ("move", "data"), ("import", "other"), ("export", "other")):
         with pytest.raises(PermissionDenied, match="does not belong to team data"):
-            planning.check_access(cluster.store, deployer, verb, [volume], "node2")
+            planning.check_access(
+                cluster.store, deployer, VolumeTransfer.Kind.Value(f"KIND_{verb.upper()}"), [volume], "node2"
+            )
 
 
 @simulated

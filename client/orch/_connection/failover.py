@@ -21,7 +21,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
-from orch_rpc.errors import Cancelled, OutcomeUnknown, Unavailable
+from orch_rpc.errors import Cancelled, OutcomeUnknown, Unavailable, is_from_orch
 from orch_rpc.methods import method_at
 from orch_rpc.tls_failures import explain_connection, never_connected
 from orch_support.cancellation import CancellationGuard
@@ -123,8 +123,8 @@ class _Watchdog:
             raise ContactLost(self._manager, f"it {self._symptom}") from None
         except grpc.aio.AioRpcError as error:
             details = error.details() or ""
-            # Errors sent by a manager span several lines. Those and TLS failures are explained better elsewhere.
-            if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details or explain_connection(details):
+            # A manager's own errors and TLS failures are explained better elsewhere.
+            if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(details) or explain_connection(details):
                 raise
             if never_connected(details):
                 why = details.rpartition(": ")[2]
@@ -345,7 +345,7 @@ class WriteReportingChannel:
                 response = await call
             except grpc.aio.AioRpcError as error:
                 details = error.details() or ""
-                if not _is_unavailable(error) or "\n" in details or never_connected(details):
+                if not _is_unavailable(error) or is_from_orch(details) or never_connected(details):
                     raise
                 raise outcome_unknown(
                     Unavailable("lost contact with the cluster", "the connection was closed")

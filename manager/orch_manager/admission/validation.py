@@ -59,7 +59,6 @@ _Value = TypeVar("_Value")
 Problems = Iterator[str]
 #: Callers stop after this many problems. A hostile spec can have millions, and finding them would stall the leader.
 MAX_PROBLEMS: Final = 50
-NO_CONTENT: Final = "it has no content"
 
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
 _OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
@@ -75,21 +74,20 @@ def stack(spec: StackSpec) -> Problems:
             "letters, digits, _ and -, starting with a letter or digit"
         )
     yield from stack_size_problems(spec)
+    kept = set(spec.kept_secrets)
     parts: tuple[tuple[str, Any, Any], ...] = (
         ("service", spec.services, service),
         ("network", spec.networks, network),
-        ("secret", spec.secrets, secret),
+        ("secret", spec.secrets, lambda item: secret(item, needs_content=item.annotations.name not in kept)),
         ("config", spec.configs, config),
         ("volume", spec.volumes, volume),
     )
-    kept = {*(("secret", name) for name in spec.kept_secrets), *(("config", name) for name in spec.kept_configs)}
     for label, items, check in parts:
         names = [item.annotations.name for item in items]
         yield from (f"{label} {name} is defined twice" for name in _duplicates(names))
         for item in items:
             problems = [*spec_size_problems(item)] or check(item)
-            allowed = NO_CONTENT if (label, item.annotations.name) in kept else ""
-            yield from (f"{label} {item.annotations.name}: {problem}" for problem in problems if problem != allowed)
+            yield from (f"{label} {item.annotations.name}: {problem}" for problem in problems)
     if any(item.task.HasField("standalone") for item in spec.services):
         yield "a stack cannot contain standalone containers"
     if len(spec.services) > 1:
@@ -311,11 +309,11 @@ def _object_name(name: str, label: str, limit: int) -> Problems:
         )
 
 
-def secret(spec: SecretSpec) -> Problems:
+def secret(spec: SecretSpec, *, needs_content: bool = True) -> Problems:
     """Yields the problems with a secret."""
     yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH)
-    if not spec.data:
-        yield NO_CONTENT
+    if needs_content and not spec.data:
+        yield "it has no content"
     yield from _template(spec)
     if spec.registry:
         yield "a secret cannot hold a registry login: upgrade this client, and use orch login or --with-registry-auth"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -57,12 +58,11 @@ def check_name_is_free(reader: StoreReader, spec: ServiceSpec, what: str) -> Non
 
 def check_spec(label: str, spec: Any, what: str, *, is_update: bool = False) -> None:
     """Refuses a spec that is too large or not valid. `label` is its kind."""
-    found = _CHECKS[label](spec) if label in _CHECKS else ()
+    check = _CHECKS[label]
+    if is_update and label == "secret":
+        check = partial(validation.secret, needs_content=False)  # only its labels can change
     problems = list(spec_size_problems(spec))
     if not problems:
-        problems = list(islice(found, validation.MAX_PROBLEMS))
-    if is_update:
-        # A request that only updates labels carries no content.
-        problems = [problem for problem in problems if problem != validation.NO_CONTENT]
+        problems = list(islice(check(spec), validation.MAX_PROBLEMS))
     if problems:
         raise InvalidArgument(what, "; ".join(problems), "fix the spec and try again")

@@ -124,14 +124,17 @@ class StackMembership:
         if old and new and declaration(transaction, old) == declaration(transaction, new):
             return
         stack = copy_of(stack)
-        if series.version != stack.current.number or stack.current.message != _MESSAGE:
+        # If an earlier write of the series was not committed, a whole deploy may have taken its number.
+        if series.version != stack.current.number or not stack.current.is_piecemeal:
             series.version = stack.current.number + 1
             version = snapshot(transaction, stack.id, stack.annotations.name)
             version.number = series.version
             version.author = request.author
             version.message = _MESSAGE
+            version.is_piecemeal = True
             version.keeps_retiring = stack.current.keeps_retiring
             push_version(transaction, stack, version)
+        # A release that a user has partly undone must not remove the services that it was meant to replace.
         is_undone = new is None or (isinstance(new, Service) and new.update_status.state in ROLLBACK_STATES)
         if is_undone and isinstance(old, Service) and is_in_release(old):
             stack.current.keeps_retiring = True

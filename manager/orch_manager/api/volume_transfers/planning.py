@@ -15,6 +15,7 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_deletable, require_room
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
+from orch_model.enums import enum_word
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.services.task_counts import is_on_node
@@ -22,6 +23,7 @@ from orch_model.templates.placeholders import NodeFacts, expand, slot_name
 from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import file_system_of
 from orch_proto import defaults
+from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
@@ -84,7 +86,9 @@ def has_file_system(reader: StoreReader, volume: str) -> bool:
     )
 
 
-def check_access(reader: StoreReader, caller: Caller, verb: str, volumes: Collection[str], *node_ids: str) -> None:
+def check_access(
+    reader: StoreReader, caller: Caller, kind: VolumeTransfer.Kind.ValueType, volumes: Collection[str], *node_ids: str
+) -> None:
     """Checks that a caller may read or replace some volumes, and restart their users on the given nodes.
 
     Raises:
@@ -97,7 +101,9 @@ def check_access(reader: StoreReader, caller: Caller, verb: str, volumes: Collec
         if has_file_system(reader, volume):
             why = "it has driver options, so its data is on a file system that only tasks mount"
             advice = f"copy its files with a task, such as: orch run --rm -v {volume}:/data busybox tar c -C /data ."
-            raise FailedPrecondition(f"cannot {verb} volume {volume}", why, advice)
+            raise FailedPrecondition(f"cannot {enum_word(VolumeTransfer.Kind, kind)} volume {volume}", why, advice)
+    if kind == VolumeTransfer.KIND_EXPORT:
+        return  # it restarts none of the users
     for task in users(reader, volumes, *node_ids):
         if not caller.may_see(task.team):
             raise out_of_scope(caller.team, f"a task that uses volume {', '.join(volumes)}")

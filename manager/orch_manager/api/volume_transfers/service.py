@@ -129,7 +129,8 @@ class _Transfer:
         self._holds = api.holds
         self._streams = streams
         self._request = request
-        self._verb = "move" if request.kind == request.KIND_EVACUATE else transfer_name(request)
+        self._kind = request.KIND_MOVE if request.kind == request.KIND_EVACUATE else request.kind
+        self._verb = transfer_name(VolumeTransfer(kind=self._kind))
         self._what = f"cannot {self._verb} volume {request.name}"
         self._name = partial(node_name, self._store)
 
@@ -159,7 +160,7 @@ class _Transfer:
         return await in_thread(self._store, lambda: function(self._store, *arguments))
 
     async def _check_access(self, volumes: Sequence[str], *node_ids: str) -> None:
-        await self._read(planning.check_access, current_call().caller, self._verb, volumes, *node_ids)
+        await self._read(planning.check_access, current_call().caller, self._kind, volumes, *node_ids)
 
     async def _holders(self) -> list[str]:
         """Returns the nodes that have the volume's data. Anonymous volumes, for example, are not on record."""
@@ -210,7 +211,7 @@ class _Transfer:
     async def _export(self, source: str) -> None:
         name = self._request.name
         node = self._name(source)
-        await self._check_access([name])  # an export restarts none of its users
+        await self._check_access([name], source)
         call = RelayCall(volume_read=calls.VolumeReadCall(name=name))
         async with self._streams.open(self._what, source, call) as (reader, found):
             copy = copy_on(self._store, name, source)
