@@ -34,14 +34,13 @@ from orch_agent.gateway.node_sockets import open_node_sockets, remove_node_socke
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.routes import watch_host
-from orch_agent.local_control.scope import check_local_scope
+from orch_agent.local_control.scope import DaemonPolicy
 from orch_agent.local_control.service import LocalControlService
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
 from orch_agent.volumes.store import VolumeStore
 from orch_kernel.mounts import unmount
 from orch_model.access.certificate_roles import CertificateRole
-from orch_model.access.teams import stated_team
 from orch_model.ids import new_id
 from orch_network.errors import NetworkError
 from orch_network.kernel import libnftables
@@ -51,8 +50,7 @@ from orch_proto import specs_pb2 as specs
 from orch_rpc import servers
 from orch_rpc.abandoned_operations import free_abandoned_operations
 from orch_rpc.addresses import parse_address
-from orch_rpc.authorization import Authorization, ServerPolicy
-from orch_rpc.callers import Caller
+from orch_rpc.authorization import Authorization
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
 from orch_rpc.wakeups import merge_wakeups
@@ -107,7 +105,7 @@ class Orchd:
             loop.add_signal_handler(number, self._stopping.set)
         loop.add_signal_handler(signal.SIGPWR, self._power_down)
         systemd_notify.feed_watchdog()
-        policy = ServerPolicy(resolve_team=self._resolve_team, check_scope=check_local_scope)
+        policy = DaemonPolicy(lambda: self._member.agent.local_view.teams() if self._member else {})
         server = servers.new_server(interceptors=[Authorization(policy)])
         LocalControlService(lambda: self._member.agent.local_view if self._member else None).add_to(server)
         daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
@@ -340,11 +338,6 @@ class Orchd:
         """Asks the daemon to exit."""
         self.remove_everything = remove_everything
         self._stopping.set()
-
-    def _resolve_team(self, caller: Caller) -> str:
-        """Implements `ServerPolicy.resolve_team`. A team that this node has not heard of yet owns nothing here."""
-        team = stated_team(self._member.agent.local_view.teams(), caller.team) if self._member else None
-        return team.name if team else caller.team
 
     def _power_down(self) -> None:
         self._is_powering_down = True

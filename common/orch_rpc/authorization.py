@@ -23,8 +23,9 @@ import grpc.aio
 
 from orch_proto import defaults
 from orch_proto.node_pb2 import RelayOutput
+from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.access import Callers, category_of, describe_allowed_callers
-from orch_rpc.actions import AuditAction, Finder, find_nothing
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.authentication import caller_of, peer_of
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
@@ -89,54 +90,47 @@ def calling_as(caller: Caller, method: str = "") -> None:
     _current.set(Call(method, caller))
 
 
-def _no_node(_node_id: str) -> bool:
-    """Matches no node. This is the default for servers that do not track nodes."""
-    return False
-
-
-async def _no_revocations(_caller: Caller) -> None:
-    """Accepts every certificate."""
-
-
-async def _run_at_once(function: Callable[[], None]) -> None:
-    function()
-
-
-def _no_scope(caller: Caller, method: str, _request: Any) -> None:
-    """Denies the members of teams on a server that cannot check their scope."""
-    raise PermissionDenied(
-        f"cannot call {method}", f"{caller} is limited to a team", "ask an admin", denial=Denial.SCOPE
-    )
-
-
-@dataclass(frozen=True, slots=True)
 class ServerPolicy:
-    """Server-specific checks that supplement the access table."""
+    """What only a server knows about its callers. This base knows of no node, revocation, team or object."""
 
     #: Certificates from other clusters are rejected, regardless of their issuer. Empty accepts any cluster.
-    cluster_id: str = ""
-    #: Returns whether a node was removed from the cluster, which revokes its certificate.
-    is_removed: Callable[[str], bool] = _no_node
-    #: Returns whether a node was demoted. Its old manager certificate then works only for Raft calls: Raft checks its
-    #: own membership, and a follower may not know about a promotion yet.
-    is_demoted: Callable[[str], bool] = _no_node
-    #: Raises Unauthenticated if the caller's certificate is revoked or its root is retired.
-    check_certificate: Callable[[Caller], None] = lambda _caller: None
-    #: Like `check_certificate`, but first brings the server's state up to date if the certificate is unknown.
-    admit_certificate: Callable[[Caller], Awaitable[None]] = _no_revocations
-    #: Returns the name of the team that a caller states. Raises OrchError if there is no such team.
-    resolve_team: Callable[[Caller], str] = lambda caller: caller.team
-    #: Raises PermissionDenied if a request reaches outside the caller's team. Takes the caller, the method
-    #: ("Control/ApplyStack") and the request. Also called for reads and for every message of a stream.
-    check_scope: Callable[[Caller, str, Any], None] = _no_scope
-    #: Looks up the objects that requests refer to, so that audit entries can name them.
-    find: Finder = find_nothing
-    #: Runs the two functions above for the current call. A manager does so in another thread.
-    run_lookups: Callable[[Callable[[], None]], Awaitable[None]] = _run_at_once
-    #: Receives the audit entries.
-    audit: Callable[[AuditEntry], None] = record
-    #: Returns the current time.
-    clock_unix_ms: Callable[[], int] = now_unix_ms
+    cluster_id = ""
+
+    def is_removed(self, _node_id: str, /) -> bool:
+        """Returns whether a node was removed from the cluster, which revokes its certificate."""
+        return False
+
+    def is_demoted(self, _node_id: str, /) -> bool:
+        """Returns whether a node was demoted. Its old manager certificate then works only for Raft calls."""
+        return False
+
+    def check_certificate(self, caller: Caller) -> None:
+        """Raises Unauthenticated if the caller's certificate is revoked or its root is retired."""
+
+    async def admit_certificate(self, caller: Caller) -> None:
+        """Works like `check_certificate`, but first brings the state up to date if the certificate is unknown."""
+
+    def resolve_team(self, caller: Caller) -> str:
+        """Returns the name of the team that a caller states. Raises OrchError if there is no such team."""
+        return caller.team
+
+    def check_scope(self, caller: Caller, method: str, _request: Any, /) -> None:
+        """Raises PermissionDenied if a request, or any message of a stream, reaches outside the caller's team."""
+        raise PermissionDenied(
+            f"cannot call {method}", f"{caller} is limited to a team", "ask an admin", denial=Denial.SCOPE
+        )
+
+    def find(self, _kind: ObjectKind.ValueType, _reference: str, /) -> Any:
+        """Returns the object that a request refers to, or None, so that audit entries can name it."""
+        return None
+
+    async def run_lookups(self, function: Callable[[], None]) -> None:
+        """Runs a function that calls `check_scope` or `find`."""
+        function()
+
+    def audit(self, entry: AuditEntry) -> None:
+        """Receives an audit entry."""
+        record(entry)
 
 
 class Authorization(Interceptor):
@@ -404,7 +398,7 @@ class _Guard:
                 f"its certificate belongs to cluster {caller.cluster_id}, but this is cluster {policy.cluster_id}",
                 "use the context of this cluster, or join it with a token",
             )
-        if caller.not_after_unix_ms and caller.not_after_unix_ms < policy.clock_unix_ms():
+        if caller.not_after_unix_ms and caller.not_after_unix_ms < now_unix_ms():
             raise Unauthenticated(
                 what,
                 "its certificate has expired",

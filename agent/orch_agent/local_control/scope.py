@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
-from orch_model.access.teams import TeamsByName, name_owner
+from orch_model.access.teams import TeamsByName, name_owner, stated_team
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_model.volumes.anonymous import is_anonymous_of
@@ -13,10 +13,26 @@ from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Task
 from orch_proto.types_pb2 import OBJECT_KIND_IMAGE, OBJECT_KIND_VOLUME
-from orch_rpc.authorization import current_call
+from orch_rpc.authorization import ServerPolicy, current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import PermissionDenied
 from orch_rpc.methods import method_named
+
+
+class DaemonPolicy(ServerPolicy):
+    """The policy of the daemon's socket. `teams` returns the teams that this node has heard of."""
+
+    def __init__(self, teams: Callable[[], TeamsByName]) -> None:
+        self._teams = teams
+
+    def resolve_team(self, caller: Caller) -> str:
+        """Also accepts a team that this node has not heard of yet, which owns nothing here."""
+        team = stated_team(self._teams(), caller.team)
+        return team.name if team else caller.team
+
+    def check_scope(self, caller: Caller, method: str, request: Any) -> None:
+        """Refuses what only a manager could check."""
+        check_local_scope(caller, method, request)
 
 
 def check_local_scope(caller: Caller, method: str, request: Any) -> None:

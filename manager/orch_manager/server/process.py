@@ -27,17 +27,13 @@ from orch_manager.api.stacks.atomic import AtomicRollbacks
 from orch_manager.api.stacks.membership import requesting_user
 from orch_manager.api.stacks.service import StackApi
 from orch_manager.api.streams import StreamApi
-from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_calls import VolumeCalls
 from orch_manager.api.volume_inventory import VolumeInventory
 from orch_manager.api.volume_transfers.service import VolumeTransferApi
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
-from orch_manager.authorization.lookup import find_for_audit
-from orch_manager.authorization.ownership import resolve_team
-from orch_manager.authorization.scope import TeamScope
-from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
+from orch_manager.ca.revocation import CertificateCheck
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -70,6 +66,7 @@ from orch_manager.route_certificates.issuer import Issuer
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
+from orch_manager.server.policy import ManagerPolicy
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
@@ -224,7 +221,6 @@ class Manager:
         permits = NodePermits()
         delivery = ImageDelivery(self.store, broker, calls, permits)
         self._relays = RelayService(self.store, broker, delivery, permits)
-        self._scope = TeamScope(self.store)
         self.control = ControlService(
             self.store,
             lister=Lister(self.store, self._census),
@@ -278,17 +274,8 @@ class Manager:
     def policy(self) -> ServerPolicy:
         """Returns what this manager adds to the access table."""
         identity = self._options.identity
-        return ServerPolicy(
-            cluster_id=identity.current().cluster_id if identity is not None else "",
-            is_removed=RemovedNodes(self.store),
-            is_demoted=DemotedManagers(self.store),
-            check_certificate=self._certificates.check,
-            admit_certificate=self._certificates.admit,
-            check_scope=self._scope,
-            find=partial(find_for_audit, self.store),
-            resolve_team=partial(resolve_team, self.store),
-            run_lookups=partial(in_thread, self.store),
-        )
+        cluster_id = identity.current().cluster_id if identity is not None else ""
+        return ManagerPolicy(self.store, self._certificates, cluster_id)
 
     def _servers(self) -> Listeners:
         identity = self._options.identity

@@ -21,12 +21,13 @@ from unit.trust import contract
 from unit.trust.servers import TestCluster, serving, store_with
 
 
-class AuthorizationHarness:
+class AuthorizationHarness(ServerPolicy):
     """A server with stubs for all services, and callers of every kind."""
 
     def __init__(self, directory: Path) -> None:
         self.cluster = TestCluster()
         self.entries: list[AuditEntry] = []
+        self.cluster_id = "cluster1"
         self.removed: set[str] = set()
         self.demoted: set[str] = set()
         self.scoped: list[tuple[str, str]] = []
@@ -42,19 +43,19 @@ class AuthorizationHarness:
             Callers.ADMIN: self.cluster.user("anna", CertificateRole.USER_ADMIN),
         }
 
-    def _scope(self, caller: Caller, method: str, request: Any) -> None:
+    def check_scope(self, caller: Caller, method: str, request: Any) -> None:
         self.scoped.append((method, caller.team))
         if method == "Control/RemoveStack" and request.name and not request.name.startswith(caller.team):
             raise PermissionDenied("cannot remove it", "it is out of scope")
 
-    def policy(self) -> ServerPolicy:
-        return ServerPolicy(
-            cluster_id="cluster1",
-            is_removed=self.removed.__contains__,
-            is_demoted=self.demoted.__contains__,
-            check_scope=self._scope,
-            audit=self.entries.append,
-        )
+    def is_removed(self, node_id: str) -> bool:
+        return node_id in self.removed
+
+    def is_demoted(self, node_id: str) -> bool:
+        return node_id in self.demoted
+
+    def audit(self, entry: AuditEntry) -> None:
+        self.entries.append(entry)
 
     async def status_of(self, who: Callers | Identity, path: str, request: Any = None, metadata: Any = ()) -> str:
         """Makes a call and returns the name of its status code."""
@@ -79,7 +80,7 @@ class AuthorizationHarness:
 def with_harness(directory: Path, scenario: Callable[[AuthorizationHarness], Awaitable[None]]) -> None:
     async def run() -> None:
         harness = AuthorizationHarness(directory)
-        authorization = [Authorization(harness.policy())]
+        authorization = [Authorization(harness)]
         local = servers.new_server(interceptors=authorization)
         local.add_generic_rpc_handlers((contract.StubHandler(),))
         await servers.start_on_unix_socket(local, harness.socket)

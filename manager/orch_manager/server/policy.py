@@ -1,0 +1,53 @@
+"""Answers the questions of the authorization interceptor from a manager's store."""
+# ruff: noqa: D102 - `ServerPolicy` describes the methods
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from orch_manager.api.threads import in_thread
+from orch_manager.authorization.lookup import find_for_audit
+from orch_manager.authorization.ownership import resolve_team
+from orch_manager.authorization.scope import TeamScope
+from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
+from orch_manager.store.store import Store
+from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.authorization import ServerPolicy
+from orch_rpc.callers import Caller
+
+
+class ManagerPolicy(ServerPolicy):
+    """The policy of a manager's servers."""
+
+    def __init__(self, store: Store, certificates: CertificateCheck, cluster_id: str) -> None:
+        self.cluster_id = cluster_id
+        self._store = store
+        self._certificates = certificates
+        self._removed = RemovedNodes(store)
+        self._demoted = DemotedManagers(store)
+        self._scope = TeamScope(store)
+
+    def is_removed(self, node_id: str) -> bool:
+        return self._removed(node_id)
+
+    def is_demoted(self, node_id: str) -> bool:
+        return self._demoted(node_id)
+
+    def check_certificate(self, caller: Caller) -> None:
+        self._certificates.check(caller)
+
+    async def admit_certificate(self, caller: Caller) -> None:
+        await self._certificates.admit(caller)
+
+    def resolve_team(self, caller: Caller) -> str:
+        return resolve_team(self._store, caller)
+
+    def check_scope(self, caller: Caller, method: str, request: Any) -> None:
+        self._scope(caller, method, request)
+
+    def find(self, kind: ObjectKind.ValueType, reference: str) -> Any:
+        return find_for_audit(self._store, kind, reference)
+
+    async def run_lookups(self, function: Callable[[], None]) -> None:
+        await in_thread(self._store, function)  # a lookup by name may read every service and task
