@@ -129,7 +129,7 @@ _ROWS: Final = (
         retried=True,
     ),
     _write("Control/SetTeam", Callers.ADMINS, actions.set_team, _LEADER),
-    _read("Control/ListTeams", Callers.READERS, "list the teams", _HERE, Scope.FILTERED),
+    _read("Control/ListTeams", Callers.READERS, "list the teams", _HERE, Scope.FILTERED, retried=True),
     _write("Control/RemoveTeam", Callers.ADMINS, "remove [team {0.name}]", _LEADER),
     _read("Control/Watch", Callers.READERS, "watch for changes", _HERE, Scope.FILTERED, teams_on_worker=True),
     _read("Control/Events", Callers.READERS, "read the events", _HERE, Scope.FILTERED),

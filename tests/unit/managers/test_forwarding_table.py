@@ -30,3 +30,10 @@ def test_writes_are_not_retried() -> None:
             assert method.writes, path
             assert not method.retried, path
             assert method.served_by is not methods.ServedBy.HERE, path
+
+
+def test_clients_repeat_every_list() -> None:
+    """Otherwise a lost connection would be reported as a change whose outcome is unknown."""
+    for method in methods.METHODS.values():
+        if method.short_name.startswith("List"):
+            assert method.retried, method.name
