@@ -53,6 +53,7 @@ def test_python_is_started_in_known_places() -> None:
         "agent/orch_kernel/interpreter.py",
         "cli/orch_cli/commands/ui.py",
         "cli/orch_playground/tools.py",
+        "common/orch_support/interpreter.py",
         "gateway/orch_gateway/web/stack_files.py",
         "manager/orch_manager/children.py",
     }
