@@ -142,7 +142,7 @@ def task_rows(
     earlier: Iterable[Task] = (),
     services: Iterable[Service] = (),
 ) -> list[dict[str, str]]:
-    """Returns rows sorted by service and slot, with the newest task of each slot first.
+    """Returns rows sorted by service and slot, with the live tasks of each slot first, and then the newest.
 
     Failures among the hidden ``earlier`` tasks are shown in the rows of their replacements. The canaries of the
     ``services`` are marked.
@@ -156,6 +156,7 @@ def task_rows(
             natural_key(task.service_name),
             task.slot,
             task.node_id if not task.slot else "",
+            task.desired_state > TaskState.TASK_STATE_RUNNING,
             -task.meta.created_at_unix_ms,
         ),
     )

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from orch_model.enums import enum_word
-from orch_model.ingress.entrances import served_ports
+from orch_model.ingress.entrances import numbered_ports, port_name, served_ports
 from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import awaits_promotion, canary_count, has_canary
@@ -26,7 +26,7 @@ from orch_model.services.modes import (
     is_suspended,
     slot_of,
 )
-from orch_model.services.revisions import is_waiting
+from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
@@ -277,13 +277,22 @@ def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[st
         canaries=running if has_canary(service) and not is_waiting(service) else None,
         reason=reason,
         failing_task=failing,
-        endpoint=_served_endpoint(service),
+        endpoint=_served_endpoint(service) if running or not has_fallback(service) else _stable_endpoint(service),
         is_idle=bool(service.idle_since_unix_ms),
     )
 
 
 def _served_endpoint(service: Service) -> Endpoint:
     return Endpoint(spec=service.endpoint.spec, ports=served_ports(service), virtual_ips=service.endpoint.virtual_ips)
+
+
+def _stable_endpoint(service: Service) -> Endpoint:
+    """Returns the endpoint of a service whose candidate does not run, so that its ports lead to the old targets."""
+    endpoint, stable = _served_endpoint(service), service.previous.spec.endpoint
+    targets = {port_name(port): port.target_port for port in numbered_ports(service, stable.ports)}
+    for port in endpoint.ports:
+        port.target_port = targets.get(port_name(port), port.target_port)
+    return endpoint
 
 
 def _is_broken(task: Task, ended: list[Task]) -> bool:

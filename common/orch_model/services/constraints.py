@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -124,6 +125,15 @@ def first_violated(texts: tuple[str, ...], node: Node) -> str:
         if not constraint.holds(node):
             return text
     return ""
+
+
+def unmet_reason(texts: tuple[str, ...], nodes: Iterable[Node]) -> str:
+    """Names the constraints that together rule out all nodes. Returns an empty string if a node meets them."""
+    violated = {first_violated(texts, node) for node in nodes}
+    if not violated or "" in violated:
+        return ""
+    noun = "constraint" if len(violated) == 1 else "constraints"
+    return f"no node meets the placement {noun} {' and '.join(sorted(violated))}"
 
 
 def preference_problem(descriptor: str) -> str:

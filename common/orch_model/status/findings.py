@@ -11,6 +11,7 @@ from orch_model.bounds.kinds import as_cpus, as_size
 from orch_model.events import failure_text
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import has_canary
+from orch_model.services.constraints import constraints_of, unmet_reason
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
@@ -288,6 +289,8 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
     cause = request_failure(service) or "the new version did not come up"
     if failed:
         cause += f": {failure(snapshot, service, failed, 1).cause}"
+    elif unmet := unmet_reason(constraints_of(service.previous.spec.task), snapshot.nodes.values()):
+        cause += f": {unmet}"
     return Finding(
         "update",
         "was rolled back",

@@ -33,9 +33,12 @@ def side(release: int, program: str = "good") -> Entry:
 
 
 class Pods(World):
-    async def release(self, **services: Entry) -> str:
+    async def submit(self, **services: Entry) -> orch.Deployment:
         stack = orch.load_stack(io.BytesIO(json.dumps({"services": services}).encode()), name="shop")
-        deployment = await self.api.stacks.deploy(stack, prune=True)
+        return await self.api.stacks.deploy(stack, prune=True)
+
+    async def release(self, **services: Entry) -> str:
+        deployment = await self.submit(**services)
         return await self._status(self.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))
 
     async def command(self, verb: str, name: str, *arguments: object) -> str:

@@ -28,7 +28,7 @@ from orch_manager.releases.slots import shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
-from orch_model.services.constraints import constraints_of, first_violated
+from orch_model.services.constraints import constraints_of, first_violated, unmet_reason
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.releases import (
     PAUSED,
@@ -406,6 +406,9 @@ def _final_status(
     failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
     if requests := request_failure(context.service):
         failed += f": {requests}"
+    if rolling_back and context.service.update_status.is_automatic_rollback:
+        unmet = unmet_reason(constraints_of(context.service.previous.spec.task), context.nodes.values())
+        failed += f": {unmet} of the new version" if unmet else ""
     if rolling_back:
         return SetUpdateState(
             UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}{_stop_first_note(slots)}"
@@ -418,11 +421,15 @@ def _failure_status(
 ) -> SetUpdateState | None:
     """Returns what the failure action makes of a rollout that has failed. None if it goes on."""
     if _would_end_service(slots, config, progress):
-        what = "no node meets the placement constraints"
+        what = _unmet_constraints(slots)
         change = _on_failure(slots.service, config, what, rolling_back=False)
         return change or SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")  # it cannot continue
     failure = _failure(slots, config, progress)
     return _on_failure(slots.service, config, failure, rolling_back=rolling_back) if failure else None
+
+
+def _unmet_constraints(slots: Slots) -> str:
+    return unmet_reason(constraints_of(slots.spec.task), slots.context.nodes.values())
 
 
 def _would_end_service(slots: Slots, config: UpdateConfig, progress: _Progress) -> bool:
@@ -475,7 +482,10 @@ def _failure(slots: Slots, config: UpdateConfig, progress: _Progress) -> str:
         return ""
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
     noun = "canaries" if has_canary(service) else "tasks"
-    return f"{len(progress.failed)} of {_update_size(slots)} {noun} failed, the first {where}"
+    what = f"{len(progress.failed)} of {_update_size(slots)} {noun} failed, the first {where}"
+    has_no_node = any(map(is_unplaced, slots.live.get(progress.failed[0], ())))
+    unmet = _unmet_constraints(slots) if has_no_node else ""
+    return f"{what}: {unmet}" if unmet else what
 
 
 def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_back: bool) -> SetUpdateState | None:

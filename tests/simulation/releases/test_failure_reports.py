@@ -1,0 +1,78 @@
+"""What a user reads after a release has failed."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from orch._convergence.wait import last_progress
+from orch_cli.output.publishing import publishing_lines
+from orch_cli.output.tasks import task_rows
+from orch_proto.objects_pb2 import Service, Task
+from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from simulation.releases.operations import TIMEOUT_S, Deploy
+from simulation.releases.player import play
+from simulation.releases.pod_rig import Pods, simulated, web
+from simulation.releases.stacks import Shape
+
+pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
+
+
+@simulated
+async def test_the_serving_task_heads_its_slot(world: Pods) -> None:
+    """`orch service ps` lists the stopped candidates as history, although they are newer."""
+    world.shape = Shape(replicas=1, health_check=False)
+    await Deploy().run(world)
+    await Deploy("crashes late").run(world)
+    await world.settle()
+    first, *history = task_rows(world.store.all(Task), {})
+    assert (first["Name"], first["DesiredState"]) == ("shop_web.1", "Running")
+    assert {row["DesiredState"] for row in history} == {"Shutdown"}
+
+
+@pytest.mark.parametrize(
+    ("port", "served"), [("8800:81", "*:8800->80/tcp"), ("8801:80", "*:8800->80/tcp, *:8801->80/tcp")]
+)
+def test_the_summary_has_the_served_ports(port: str, served: str) -> None:
+    """The stable revision keeps its published port and its target. A new port with that target leads to it too."""
+
+    async def scenario(world: Pods) -> None:
+        await world.release(web=web(1) | {"ports": ["8800:80"]})
+        deployment = await world.submit(web=web(2, "crashes") | {"ports": [port]})
+        [service] = (await last_progress(world.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))).services
+        assert publishing_lines("web", service.endpoint) == [f"web: {served} on every node"]
+
+    simulated(scenario)()
+
+
+def test_a_global_service_counts_the_nodes_of_its_stable_revision() -> None:
+    """Its candidate has no eligible node, which must not give "3 of 0"."""
+    story = play(Shape(replicas="global"), Deploy(), Deploy("unplaceable"))
+    assert [each.summary for each in story.now.problems] == ["has a paused update (3 of 3 replicas running)"]
+
+
+@pytest.mark.parametrize(
+    "shape", [Shape(replicas="global"), Shape(replicas=1, order="stop-first"), Shape(), Shape(canary=True)], ids=str
+)
+def test_a_rollback_names_the_unmet_constraint(shape: Shape) -> None:
+    """The rollout fails either at once or at its progress deadline."""
+
+    async def scenario(world: Pods) -> None:
+        world.shape = replace(shape, failure_action="rollback")
+        await Deploy().run(world)
+        await Deploy("unplaceable", hurry=True).run(world)
+        for _ in range(700):
+            await asyncio.sleep(1)
+            [service] = world.store.all(Service)
+            if service.update_status.is_automatic_rollback:
+                break
+        assert "node.labels.disk==ssd" in service.update_status.message
+        await world.settle()
+        [service] = world.store.all(Service)
+        assert service.update_status.message.startswith("rollback completed: no node meets the placement constraint")
+        [problem] = await world.api.cluster.status("shop")
+        assert "node.labels.disk==ssd" in problem.cause
+
+    simulated(scenario)()
