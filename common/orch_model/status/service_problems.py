@@ -19,7 +19,7 @@ from orch_model.services.constraints import constraints_of
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
 from orch_model.services.pods import partner_of, partners_of
-from orch_model.services.releases import PAUSED, fails_requests, is_paused_by_failure
+from orch_model.services.releases import PAUSED, fails_requests
 from orch_model.services.restart import uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
 from orch_model.services.runs import should_run
@@ -397,8 +397,10 @@ class _Check:
         finding = findings.paused_update(self.service, caused_by)
         failed = (each for each in self._tasks if each.status.state in _FAILURES)
         crashed = last_exit(each for each in failed if belongs_to(each, self.service))
-        is_unexplained = not caused_by and is_paused_by_failure(self.service)
-        if crashed is None or not is_unexplained:
+        if caused_by or crashed is None:
+            return finding
+        is_from_earlier_rollout = crashed.status.timestamp_unix_ms < self.service.update_status.started_at_unix_ms
+        if is_from_earlier_rollout:
             return finding
         name = self._snapshot.task_name(crashed)
         why = crashed.status.error or crashed.status.message

@@ -9,18 +9,19 @@ heard from after its end.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager.state.task_states import is_serving
+from orch_manager.state.task_states import COMPLETE, RUNNING, has_failed, is_serving, newest
 from orch_model.services.canary import written_sources
 from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import effective_config
+from orch_model.services.restart import was_lost
 from orch_model.services.revisions import belongs_to
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_NONE, UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
 
 #: How often to look for an awaited heartbeat. It changes nothing in the store, so it wakes no loop.
 HEARTBEAT_CHECK_MS: Final = 1000
@@ -59,7 +60,7 @@ class FirstBatch:
         self._service = service
         self._heartbeats = heartbeats
         new = (task for task in tasks if is_serving(task) and belongs_to(task, service))
-        self._pods = [[task, *sharer_tasks.get(slot_of(task), ())] for task in new]
+        self._pods = [[task, *_members(sharer_tasks.get(slot_of(task), ()))] for task in new]
 
     def has_passed(self) -> bool:
         """Returns whether a replica has passed."""
@@ -80,10 +81,33 @@ class FirstBatch:
         return max(monitored_until_ms(task, self._service, self._heartbeats) for task in pod)
 
 
+def _members(tasks: Sequence[Task]) -> Iterator[Task]:
+    """Yields the serving tasks of each sharer. One that has none is represented by its newest task."""
+    for service_id in {task.service_id for task in tasks}:
+        own = [task for task in tasks if task.service_id == service_id]
+        if any(map(is_serving, own)):
+            yield from filter(is_serving, own)
+        elif last := newest(own):
+            yield last
+
+
+def has_crashed_unchecked(task: Task, service: Service) -> bool:
+    """Returns whether a task has crashed during the rollout, and had no health check to keep requests from it."""
+    status = task.status
+    has_started = bool(task.running_since_unix_ms or status.container.started_at_unix_ms)
+    has_crashed = has_started and has_failed(task) and not was_lost(task)
+    is_recent = status.timestamp_unix_ms >= service.update_status.started_at_unix_ms
+    return has_crashed and is_recent and status.health.state == HEALTH_STATE_NONE
+
+
 def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> int:
-    """Returns when a running task has shown that its revision does not crash early, or 0 if that is known already."""
+    """Returns when a task has shown that its revision does not crash early, or 0 if that is known already."""
     is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
-    if is_rollback or task.status.health.state == HEALTH_STATE_HEALTHY:
+    if is_rollback or task.status.state == COMPLETE:
+        return 0
+    if task.status.state != RUNNING:  # a sharer that has crashed or is starting, beside an owner that runs
+        return task.status.timestamp_unix_ms + monitor_ms(effective_config(service))
+    if task.status.health.state == HEALTH_STATE_HEALTHY:
         return 0
     period_ms = monitor_ms(effective_config(service))
     end_ms = task.running_since_unix_ms + period_ms

@@ -154,7 +154,15 @@ def _has_reached(service: Service, tasks: Sequence[Task]) -> bool:
     last = task_states.newest(tasks)
     if last is None or last.desired_state != task_states.SHUTDOWN:
         return False
+    stable = (task for task in tasks if belongs_to(task, service.previous))
+    if service.spec.update.order == UPDATE_ORDER_START_FIRST and any(_has_outlived(task, last) for task in stable):
+        return False
     return belongs_to(last, service) and is_recent(last, service)
+
+
+def _has_outlived(old: Task, new: Task) -> bool:
+    """Returns whether a new task was stopped before the old one, as it is when it fails before taking over."""
+    return new.status.state == task_states.SHUTDOWN and old.meta.updated_at_unix_ms > new.meta.updated_at_unix_ms
 
 
 def _is_still_stable(slot: Slot, service: Service, reach: Reach) -> bool:

@@ -127,8 +127,9 @@ class ProgramNode(SimulatedAgent):
 
     def _status(self, local: _Local, message: str) -> types.TaskStatus:
         status = super()._status(local, message)
-        if local.state == task_states.RUNNING and local.task.spec.container.healthcheck.test:
-            status.health.state = types.HEALTH_STATE_HEALTHY
+        if local.started_ms and local.task.spec.container.healthcheck.test:
+            is_healthy = local.state == task_states.RUNNING
+            status.health.state = types.HEALTH_STATE_HEALTHY if is_healthy else types.HEALTH_STATE_STARTING
         if local.task.id in self._lost:
             status.reason = types.FAILURE_REASON_LOST
         if local.started_ms and local.ended_ms:

@@ -7,7 +7,10 @@ import asyncio
 import pytest
 
 from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from simulation.releases.operations import Deploy, Drain, LoseNode, Operation, Pause, RestoreNodes
+from simulation.releases.player import play
 from simulation.releases.pod_rig import Entry, Pods, entry, side, simulated, web
+from simulation.releases.stacks import Shape
 
 pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
 
@@ -24,7 +27,7 @@ async def test_a_failed_candidate_leaves_the_slot_to_the_old_task(world: Pods) -
     before = set(world.processes)
     for _ in range(2):
         assert await world.release(web=unchecked(2, "crashes late")) == "failed"
-        assert any(each.release == 2 for each in world.facts.started)
+        assert sum(each.release == 2 for each in world.facts.started) == 1
         world.facts.started.clear()
         await asyncio.sleep(120)
         assert (set(world.processes), world.facts.started) == (before, [])
@@ -48,6 +51,7 @@ async def test_the_old_pod_stays_until_the_new_sidecar_has_lasted(world: Pods) -
     await world.release(web=web(1, replicas=1), side=side(1))
     assert await world.release(web=web(2, replicas=1), side=side(2, "crashes late")) == "failed"
     assert world.pods == ["11"]
+    assert sum(each.program == "crashes late" for each in world.facts.started) == 1
 
 
 @simulated
@@ -75,3 +79,36 @@ async def test_a_drain_does_not_wait_for_the_monitor_period(world: Pods) -> None
     await asyncio.sleep(15)
     assert (world.pods, world.nodes[0].processes) == (["2"], {})
     assert await release == "done"
+
+
+def test_a_crash_during_a_users_pause_stops_the_candidate() -> None:
+    """It would get requests between its crashes for as long as the pause lasts."""
+    story = play(Shape(replicas=1, health_check=False), Deploy(), Deploy("crashes late", hurry=True), Pause())
+    assert [each.release for each in story.started] == [2]
+    assert any("exit status 1" in each.cause for each in story.now.problems)
+
+
+@pytest.mark.parametrize("absence", [Drain(0), LoseNode(0)], ids=str)
+def test_a_node_returns_to_the_revision_that_it_had(absence: Operation) -> None:
+    """The stopped candidate is the slot's newest task, but has never had the slot."""
+    story = play(
+        Shape(replicas="global", health_check=False), Deploy(), Deploy("crashes late"), absence, RestoreNodes()
+    )
+    assert len(story.now.good_sites) == 3
+
+
+@simulated
+async def test_a_sidecar_that_is_not_restarted_has_not_lasted(world: Pods) -> None:
+    """The new pod has nothing left but its healthy owner."""
+    await world.release(web=web(1, replicas=1), side=side(1))
+    assert await world.release(web=web(2, replicas=1), side=side(2, "crashes late") | {"restart": "no"}) == "failed"
+    assert world.pods == ["11"]
+
+
+@simulated
+async def test_a_crashing_sidecar_does_not_stall_a_rollout_that_continues(world: Pods) -> None:
+    """With `failure_action: continue`, the user has asked for the new version in every slot."""
+    await world.release(web=web(1), side=side(1))
+    await world.release(web=web(2, action="continue"), side=side(2, "crashes late"))
+    await asyncio.sleep(120)
+    assert [pod[0] for pod in world.pods] == ["2"] * 3

@@ -31,6 +31,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
+from orch_manager.releases.first_batch import has_crashed_unchecked
 from orch_manager.releases.slots import (
     is_lost,
     shares_slots,
@@ -85,7 +86,7 @@ def decide(context: ServiceContext) -> Decisions:
     decisions = _decide(slots)
     if stable is not None:
         if stable_version.has_additional_canaries(context.service, slots.desired_count):
-            # A pause leaves a slot without a canary to the stable revision, which has a task there already.
+            # A pause and `_stand_ins` both fill a slot with the stable revision, which has a task there already.
             decisions.actions = [
                 each for each in decisions.actions if not (isinstance(each, Create) and each.is_stable)
             ]
@@ -247,17 +248,30 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
         best, *others = sorted(left, key=rank, reverse=True)
         for other in others:
             is_older = other.id in slots.deferred or (slots.is_outdated(other) and not slots.is_outdated(best))
+            if is_older and slots.is_outdated(other) and _gives_way(slots, best):
+                decisions.actions.append(SetDesired(best, task_states.SHUTDOWN, "its update has failed"))
+                shut_down.add(best.id)
+                break
             if is_older and (best.status.state != task_states.RUNNING or _is_last_stable(slots, other)):
                 continue
             if is_older and slots.is_outdated(other) and slots.context.now_ms < slots.takeover_time_ms(best):
-                if is_paused_by_failure(slots.service):  # it would get requests between its crashes
-                    decisions.actions.append(SetDesired(best, task_states.SHUTDOWN, "its update has failed"))
-                    shut_down.add(best.id)
-                    break
                 decisions.wake_at(slots.takeover_time_ms(best))
                 continue
             decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
             shut_down.add(other.id)
+
+
+def _gives_way(slots: Slots, task: Task) -> bool:
+    """Returns whether a paused candidate leaves its slot to the old task. It would get requests between its crashes."""
+    service, slot = slots.service, slot_of(task)
+    if not _is_paused(slots) or not belongs_to(task, service):
+        return False
+    attempts = [each for each in slots.all[slot] if belongs_to(each, service)]
+    attempts += slots.context.sharer_tasks.get(slot, ())
+    has_crashed = any(has_crashed_unchecked(each, service) for each in attempts)
+    if task.status.state != task_states.RUNNING:
+        return has_crashed
+    return (has_crashed or is_paused_by_failure(service)) and slots.context.now_ms < slots.takeover_time_ms(task)
 
 
 def _is_last_stable(slots: Slots, task: Task) -> bool:
