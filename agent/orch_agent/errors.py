@@ -7,6 +7,7 @@ AgentError
 ├── CannotServe   the node cannot run HAProxy; carries the reason and what to do
 ├── HaproxyError  HAProxy does not answer, or refuses a command (CommandRefused)
 └── RelayFailed   a relayed call cannot be served; carries the name of a gRPC status code
+    └── HelperDied  a helper process has ended without a result or a failure
 """
 
 from __future__ import annotations
@@ -51,6 +52,15 @@ class RelayFailed(AgentError):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
         self.code = code
+
+
+class HelperDied(RelayFailed):
+    """Raised when a helper process exits before its last message, or sends an invalid one."""
+
+    def __init__(self, message: str, *, was_killed: bool = False) -> None:
+        super().__init__("INTERNAL", message)
+        #: Whether it got SIGKILL, which the kernel sends when the helper's cgroup runs out of memory.
+        self.was_killed = was_killed
 
 
 class CannotServe(AgentError):

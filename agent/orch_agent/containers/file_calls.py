@@ -11,10 +11,13 @@ from typing import IO
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
-from orch_agent.containers.copying import Copy
+from orch_agent.containers.copy_worker import CopyIn, CopyOut
+from orch_agent.containers.copying import receive_archive, send_archive
 from orch_agent.containers.file_info import INIT_FILES, list_changes, stat_path
+from orch_agent.containers.pack_worker import PackChanges, PackRoot
 from orch_agent.containers.roots import ContainerRoot, ContainerRoots
 from orch_agent.errors import LinkRefused, RelayFailed
+from orch_agent.image_jobs.messages import Commit
 from orch_agent.image_jobs.pool import append_to_archive
 from orch_agent.task.context import TaskContext
 from orch_agent.task.controller import TaskController
@@ -44,18 +47,13 @@ class FileCalls:
         async with self._roots.open(getattr(call, kind).task_id) as root:
             match kind:
                 case "copy_out":
-                    request = _fields(call.copy_out, "path follow_link contents_only")
-                    await _send_archive(Copy({"work": "out", "root": root.directory, **request}), client)
+                    wanted = call.copy_out
+                    request = CopyOut(root.directory, wanted.path, wanted.follow_link, wanted.contents_only)
+                    await _send_to_client(request, client)
                 case "copy_in":
-                    request = _fields(call.copy_in, "path source_name contents_only source_is_directory keep_owners")
-                    request |= await self._cgroups(root) | await asyncio.to_thread(self._layer_limit, root.task)
-                    # Each copy measures the free room once, and nothing watches the layer of a stopped container.
-                    turn = _copy_turn(root) if "layer" in request and is_standalone(root.task) else nullcontext()
-                    async with turn, Copy({"work": "in", "root": root.directory, **request}) as copy:
-                        await client.send(calls.RelayOutput(ready=True))
-                        await copy.receive_archive(client)
+                    await self._copy_in(call.copy_in, root, client)
                 case "export":
-                    await _send_archive(_pack(root, namespace=root.namespace), client)
+                    await _send_to_client(PackRoot(root.namespace, _added_by_node(root)), client)
                     self._record_event(root.task, "export")
                 case "path_stat":
                     found = await run_for_client(call.client, lambda: stat_path(root.directory, call.path_stat.path))
@@ -66,8 +64,26 @@ class FileCalls:
                     result.changes.extend(changes)
         await client.send(calls.RelayOutput(result=result))
 
-    async def write_changes(self, call: calls.ImageCommitCall, file: IO[bytes]) -> dict[str, object]:
-        """Writes a container's changes to a file as a layer, and returns the fields of the job that commits it."""
+    async def _copy_in(self, call: calls.CopyInCall, root: ContainerRoot, client: ClientStream) -> None:
+        quota_group = group_of(self._context.records.policy.teams, root.task.team)
+        request = CopyIn(
+            root.directory,
+            call.path,
+            source_name=call.source_name,
+            contents_only=call.contents_only,
+            source_is_directory=call.source_is_directory,
+            keep_owners=call.keep_owners,
+            cgroups=await self._cgroups(root),
+            quota_cgroups=tuple(await self._context.runtime.helper_cgroups(quota_group)),
+            layer=await asyncio.to_thread(self._layer_limit, root.task),
+        )
+        # Each copy measures the free room once, and nothing watches the layer of a stopped container.
+        turn = _copy_turn(root) if request.layer and is_standalone(root.task) else nullcontext()
+        async with turn:
+            await receive_archive(request, client)
+
+    async def write_changes(self, call: calls.ImageCommitCall, file: IO[bytes]) -> Commit:
+        """Writes a container's changes to a file as a layer, and returns the work that commits it."""
         try:
             given = json.loads(call.config_json or "{}")
         except (ValueError, RecursionError) as error:
@@ -76,14 +92,14 @@ class FileCalls:
             upper, _, parent = await asyncio.to_thread(self._context.preparer.layers, root.task)
             directory = os.open(upper, os.O_PATH | os.O_DIRECTORY)
             try:
-                async with _pack(root, root=directory) as copy:
-                    await copy.send_archive(lambda data: asyncio.to_thread(append_to_archive, file, data))
+                request = PackChanges(directory, _added_by_node(root))
+                await send_archive(request, lambda data: asyncio.to_thread(append_to_archive, file, data))
             finally:
                 os.close(directory)
             self._record_event(root.task, "commit")
         settings = _settings(root.task, self._context.preparer.node())
-        configs = [{"config": settings}, {"config": given, "author": call.author}]
-        return {**_fields(call, "reference message"), "changes": [*call.changes], "parent": parent, "configs": configs}
+        configs: list[dict[str, object]] = [{"config": settings}, {"config": given, "author": call.author}]
+        return Commit(call.reference, call.message, parent, configs, list(call.changes))
 
     @asynccontextmanager
     async def _paused(self, root: ContainerRoot, *, is_wanted: bool) -> AsyncIterator[None]:
@@ -110,20 +126,19 @@ class FileCalls:
         """Keeps a commit in progress from resuming a container that a user has paused or resumed."""
         self._context.records.commit_pause(task_id).unlink(missing_ok=True)
 
-    def _layer_limit(self, task: Task) -> dict[str, object]:
+    def _layer_limit(self, task: Task) -> tuple[str, int] | None:
         """Returns the limit that a copy must observe. A layer with a file system of its own enforces it."""
         upper, _, _ = self._context.preparer.layers(task)
         limit_bytes = task.spec.container.storage_size_bytes or defaults.STORAGE_SIZE_BYTES
-        return {} if upper.parent.is_mount() else {"layer": (str(upper), limit_bytes)}
+        return None if upper.parent.is_mount() else (str(upper), limit_bytes)
 
-    async def _cgroups(self, root: ContainerRoot) -> dict[str, list[str]]:
-        """Returns the cgroups that pay for the memory which a copy fills."""
-        runtime, own = self._context.runtime, []
+    async def _cgroups(self, root: ContainerRoot) -> tuple[str, ...]:
+        """Returns the cgroups of a container, or nothing if it does not run."""
         if root.run:
             with suppress(LinkRefused):  # It has exited.
-                own = (await runtime.link.call(names.OP_HELPER_CGROUPS, {"id": root.run.task.id}))["paths"]
-        group = group_of(self._context.records.policy.teams, root.task.team)
-        return {"cgroups": own, "quota_cgroups": await runtime.helper_cgroups(group)}
+                response = await self._context.runtime.link.call(names.OP_HELPER_CGROUPS, {"id": root.run.task.id})
+                return tuple(response["paths"])
+        return ()
 
 
 @asynccontextmanager
@@ -139,17 +154,12 @@ async def _copy_turn(root: ContainerRoot) -> AsyncIterator[None]:
         root.copy_lock.release()
 
 
-def _fields(call: object, fields: str) -> dict[str, object]:
-    return {name: getattr(call, name) for name in fields.split()}
+def _added_by_node(root: ContainerRoot) -> list[str]:
+    return [*root.mount_points, *INIT_FILES]
 
 
-def _pack(container: ContainerRoot, **source: int) -> Copy:
-    return Copy({**source, "omitted": [*container.mount_points, *INIT_FILES]}, "pack_worker")
-
-
-async def _send_archive(copy: Copy, client: ClientStream) -> None:
-    async with copy:
-        await copy.send_archive(lambda data: client.send(calls.RelayOutput(data=data)))
+async def _send_to_client(request: CopyOut | PackRoot, client: ClientStream) -> None:
+    await send_archive(request, lambda data: client.send(calls.RelayOutput(data=data)))
 
 
 def _settings(task: Task, node: NodeFacts) -> dict[str, object]:

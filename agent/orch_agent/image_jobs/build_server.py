@@ -9,13 +9,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from pathlib import Path
 from socket import SO_PEERCRED, SOL_SOCKET, socket
 
+from msgspec.structs import replace
+
 from orch_agent.client_stream import ClientStream
+from orch_agent.image_jobs.messages import BuildSettings
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_model.access import privileges
+from orch_model.access.image_scope import ImageScope
 from orch_model.builds.session import FailureFinder
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
@@ -60,25 +64,25 @@ class BuildServer:
         self._denied = denied
         self._quota_group = quota_group
         self._overlay_port = overlay_port
-        self._static_settings = {
-            "images": str(images),
-            "runtime_socket": str(runtime_socket),
-            "network_socket": str(network_socket),
-            "host_gateway": host_gateway,
-            "callback_socket": str(callback_socket),
-        }
+        self._static_settings = BuildSettings(
+            images=str(images),
+            runtime_socket=str(runtime_socket),
+            network_socket=str(network_socket),
+            callback_socket=str(callback_socket),
+            host_gateway=host_gateway,
+        )
         self._socket = path
 
-    def _build_settings(self, *, for_admin: bool) -> dict[str, str]:
+    def _build_settings(self, *, for_admin: bool) -> BuildSettings:
         def allows(privilege: str) -> bool:
             return for_admin and not privileges.first_denied(self._denied, [privilege])
 
-        return {
-            **self._static_settings,
-            "overlay_port": str(self._overlay_port() or defaults.DATA_PATH_PORT),
-            "allows_privileged": "yes" if allows(privileges.PRIVILEGED) else "",
-            "allows_host_network": "yes" if allows(privileges.HOST_NETWORK) else "",
-        }
+        return replace(
+            self._static_settings,
+            overlay_port=self._overlay_port() or defaults.DATA_PATH_PORT,
+            allows_privileged=allows(privileges.PRIVILEGED),
+            allows_host_network=allows(privileges.HOST_NETWORK),
+        )
 
     async def run(self) -> None:
         """Accepts local connections until cancelled."""
@@ -96,14 +100,14 @@ class BuildServer:
         log.info("build.requested", uid=uid)
         connection.setblocking(True)  # noqa: FBT003 -- positional-only parameter
         try:
-            await self._workers.hand_over(connection, {**self._build_settings(for_admin=True), "local_uid": str(uid)})
+            await self._workers.hand_over(connection, replace(self._build_settings(for_admin=True), local_uid=str(uid)))
         except OSError as error:
             log.warning("build.refused", reason=str(error))  # the client sees its connection close
 
-    async def serve(self, client: ClientStream, scope: Mapping[str, str], *, for_admin: bool) -> None:
+    async def serve(self, client: ClientStream, scope: ImageScope, *, for_admin: bool) -> None:
         """Forwards a build session between a relay and a build process."""
-        settings = {**self._build_settings(for_admin=for_admin), **scope}
-        settings["quota_group"] = self._quota_group(scope["team"])
+        settings = self._build_settings(for_admin=for_admin)
+        settings = replace(settings, scope=scope, quota_group=self._quota_group(scope.team))
         async with self._workers.worker(settings) as worker:
 
             async def forward_input() -> None:

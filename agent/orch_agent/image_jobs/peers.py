@@ -14,7 +14,8 @@ from pathlib import Path
 import grpc
 
 from orch_agent.errors import RelayFailed, closed_channel_as_error
-from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive, run_job
+from orch_agent.image_jobs.messages import Accept, ImageJob
+from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive
 from orch_agent.single_flight import SingleFlight
 from orch_images.errors import DiskFull, ImageError
 from orch_images.store import ImageStore
@@ -122,17 +123,10 @@ class ImagePeers:
                 finally:
                     call.cancel()
                 transfer.phase, transfer.total_bytes = calls.ImageTransfer.PHASE_UNPACKING, received
-                job: dict[str, object] = {
-                    "work": "accept",
-                    # A service can pair any name with any ID, so the name needs the manager's confirmation.
-                    "reference": reference if source.tagged_at_unix_ms or "@" in image_id else "",
-                    "image_id": image_id,
-                    "tagged_at_unix_ms": source.tagged_at_unix_ms,
-                    "root": str(self._images.root),
-                    "upload": file.name,
-                }
-                async for event in run_job(worker, job):
-                    if "error" in event:
-                        raise RelayFailed(str(event.get("code", "")), str(event["error"]))
+                # A service can pair any name with any ID, so the name needs the manager's confirmation.
+                name = reference if source.tagged_at_unix_ms or "@" in image_id else ""
+                work = Accept(image_id, name, source.tagged_at_unix_ms)
+                async for _ in worker.run(ImageJob(str(self._images.root), work, file.name)):
+                    pass
         elapsed_s = asyncio.get_running_loop().time() - started_s
         log.info("image.fetched", image=reference, bytes=received, seconds=round(elapsed_s, 1))

@@ -4,39 +4,54 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import socket
 import tempfile
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
 from orch_agent.errors import RelayFailed
+from orch_agent.helper_process import HelperChannel
+from orch_agent.image_jobs.messages import BuildSettings, ImageJob, JobOutput, JobResult
+from orch_builder.callbacks.messages import ImageEvent
 from orch_images.files import require_space
 from orch_kernel.interpreter import python_module
 from orch_model.events import StoreEventSink
 from orch_proto import defaults
-from orch_proto.node_pb2 import ImageTransfer
+from orch_support.helper_protocol import (
+    MESSAGE_BYTES_MAX,
+    encode,
+)
 from orch_support.waiting import exits_within
 
 #: How long an idle fork server stays alive. It uses about 20 MiB.
 IDLE_TIMEOUT_S = 120.0
 #: How long to wait for a cancelled job to exit: the worker's own timeout plus a margin.
 EXIT_TIMEOUT_S = 10.0
-MAX_LINE_BYTES = 1 << 20
 MAX_ARCHIVE_BYTES = 64 << 30
 
 
-@dataclass(frozen=True, slots=True)
-class ImageWorker:
+class ImageWorker(HelperChannel):
     """The daemon's connection to a process that runs one job."""
 
-    reader: asyncio.StreamReader
-    writer: asyncio.StreamWriter
-    on_event: StoreEventSink
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, on_event: StoreEventSink) -> None:
+        super().__init__("the image worker", reader, writer)
+        self._on_event = on_event
+
+    async def run(self, job: ImageJob) -> AsyncIterator[JobOutput]:
+        """Sends a job, and yields its output up to and including the result. Raises as `receive` does."""
+        self.send(job)
+        while True:
+            message: JobOutput | ImageEvent = await self.receive(JobOutput | ImageEvent)
+            if isinstance(message, ImageEvent):
+                self._on_event(message.action, message.subject, message.attributes)
+                continue
+            yield message
+            if isinstance(message, JobResult):
+                await self.reader.read(1)  # Wait for its exit: a worker takes a closed socket for a cancellation.
+                return
 
 
 class ImageWorkers:
@@ -56,7 +71,7 @@ class ImageWorkers:
         self._starting = asyncio.Lock()
 
     @asynccontextmanager
-    async def worker(self, settings: Mapping[str, str] | None = None) -> AsyncIterator[ImageWorker]:
+    async def worker(self, settings: BuildSettings | None = None) -> AsyncIterator[ImageWorker]:
         """Yields a worker for one job, and cancels the job if it is still running when the block exits.
 
         Args:
@@ -64,9 +79,9 @@ class ImageWorkers:
         """
         ours, theirs = socket.socketpair()
         with theirs:
-            await self.hand_over(theirs, settings or {})
+            await self.hand_over(theirs, settings)
         ours.setblocking(False)  # noqa: FBT003 -- positional-only parameter
-        reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE_BYTES)
+        reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MESSAGE_BYTES_MAX)
         try:
             yield ImageWorker(reader, writer, self.on_event)
         finally:
@@ -74,12 +89,12 @@ class ImageWorkers:
                 writer.write_eof()  # the worker cleans up its partial results and exits
             with contextlib.closing(writer), contextlib.suppress(TimeoutError, OSError):
                 async with asyncio.timeout(EXIT_TIMEOUT_S):
-                    while await reader.read(MAX_LINE_BYTES):
+                    while await reader.read(MESSAGE_BYTES_MAX):
                         pass
 
-    async def hand_over(self, connection: socket.socket, settings: Mapping[str, str]) -> None:
+    async def hand_over(self, connection: socket.socket, settings: BuildSettings | None) -> None:
         """Passes a connection to a new worker. The caller may close its own copy afterwards."""
-        message = json.dumps(dict(settings)).encode()
+        message = encode(settings)
         async with self._starting:
             control = self._control
             if control is not None:
@@ -123,31 +138,6 @@ class ImageWorkers:
         if self._control is not None:
             self._control.close()
         self._control = self._process = None
-
-
-async def run_job(worker: ImageWorker, request: dict[str, object]) -> AsyncIterator[dict[str, object]]:
-    """Sends a job to a worker and yields its events until it exits.
-
-    Raises:
-        RelayFailed: the worker exited without a result.
-    """
-    worker.writer.write(json.dumps(request).encode() + b"\n")
-    final = False
-    async for line in worker.reader:
-        event = json.loads(line)
-        if "event" in event:
-            worker.on_event(*event["event"])
-        final = final or "images" in event or "error" in event
-        yield event
-    if not final:
-        raise RelayFailed("INTERNAL", "the image worker exited without a result; see the node's log")
-
-
-def parse_transfer(event: Mapping[str, object]) -> ImageTransfer:
-    """Converts a worker's ``transfer`` event to its message."""
-    fields = event["transfer"]
-    assert isinstance(fields, dict)
-    return ImageTransfer(**fields)
 
 
 def append_to_archive(file: IO[bytes], data: bytes) -> None:

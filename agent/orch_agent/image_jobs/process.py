@@ -4,9 +4,7 @@ The server is single-threaded, imports everything once and forks for each job. A
 a new interpreter takes hundreds. Standard input is a socket over which `ImageWorkers` passes one connection per job:
 
 - For a build, it leads to the client or a relay and uses the protocol in `orch_model.builds.session`.
-- For other jobs, it leads to the daemon, which sends one line of JSON. The worker responds with JSON lines: any number
-  of ``progress``, ``transfer``, ``pushed`` and ``event`` lines, then ``{"images": [[id, names]]}`` or
-  ``{"error": …, "code": …}``.
+- For other jobs, it leads to the daemon and carries the `messages` of `orch_support.helper_protocol`.
 
 If the peer closes the connection, the worker cleans up its partial results and exits. Each worker confines itself
 (`sandbox`) before it handles a user's data.
@@ -25,16 +23,16 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection
-from dataclasses import asdict
-from functools import partial, reduce
+from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
-from orch_agent.image_jobs import sandbox
+from orch_agent.image_jobs import messages, sandbox
 from orch_builder import build_session
 from orch_builder.callbacks.client import report_refusal
+from orch_builder.callbacks.messages import ImageEvent
 from orch_builder.containers.network import RoutedBuildNetwork
 from orch_builder.dockerfile.changes import apply_changes
 from orch_builder.errors import BuildError
@@ -44,17 +42,23 @@ from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotP
 from orch_images.export import ArchiveWriter
 from orch_images.manifests import Descriptor
 from orch_images.model import ImageInfo, read_config
-from orch_images.registry.credentials import decode_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.meter import Transfer
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.registry.push import push
 from orch_images.store import ImageStore
 from orch_kernel.private_root import outside
-from orch_model.access.image_scope import ImageScope
 from orch_model.builds import session as protocol
 from orch_model.builds.session import BuildSession, SessionBroken
 from orch_proto import defaults
+from orch_support.helper_protocol import (
+    ERROR_CHARACTERS_MAX,
+    AgentChannel,
+    FailureKind,
+    HelperError,
+    decode,
+    serve,
+)
 
 #: New builds are rejected while this many jobs are running.
 MAX_JOBS = defaults.IMAGE_JOBS
@@ -63,9 +67,7 @@ CLEANUP_TIMEOUT_S = 5.0
 _LINGER_S = 1.0
 #: How long a client may stay silent while a build waits for its files.
 UPLOAD_TIMEOUT_S = 300.0
-SETTINGS_BYTES_MAX = 65536
-#: An error can quote a user's input. Encoded as JSON, it must fit into what the agent reads at once.
-_MESSAGE_CHARACTERS_MAX = 65536
+SETTINGS_BYTES_MAX = 128 * 1024
 
 
 def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
@@ -86,17 +88,13 @@ def _is_refusal(error: BaseException | None) -> bool:
     return error is not None and (isinstance(error, NotPermitted) or _is_refusal(error.__cause__))
 
 
-def _parse_scope(request: dict[str, Any]) -> ImageScope:
-    return ImageScope(request.get("team", ""), tuple(request.get("reserved_images", "").split()))
-
-
 def _message(error: Exception) -> str:
     if isinstance(error, MemoryError):
         return f"the image job needs more than {MEMORY_BYTES_MAX >> 30} GiB of memory; give it less input"
-    return str(error)[:_MESSAGE_CHARACTERS_MAX]
+    return str(error)[:ERROR_CHARACTERS_MAX]
 
 
-def _status_code(error: Exception) -> str:
+def _status_code(error: Exception) -> FailureKind:
     match error:
         case _ if _is_refusal(error):
             return "PERMISSION_DENIED"
@@ -113,28 +111,19 @@ def _status_code(error: Exception) -> str:
 
 def serve_job(connection: socket.socket, daemon_dirs: Collection[str] = ()) -> None:
     """Reads a job from the connection, runs it and reports its progress and result."""
-    with connection.makefile("rb") as lines, connection.makefile("w", encoding="utf-8") as responses:
-        write_lock = threading.Lock()  # layers are downloaded in threads
 
-        def emit(**event: object) -> None:
-            with write_lock, contextlib.suppress(BrokenPipeError):  # the thread below handles disconnects
-                responses.write(json.dumps(event) + "\n")
-                responses.flush()
-
-        line = lines.readline()
-        if not line:
-            return
-        request = json.loads(line)
-        root = Path(request["root"]).resolve()
+    def work(job: messages.ImageJob, agent: AgentChannel) -> messages.JobResult:
+        root = Path(job.root).resolve()
         try:
             sandbox.enter(daemon_dirs, root)
             threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
-            store = ImageStore(root, scope=_parse_scope(request))
-            store.on_event = lambda *event: emit(event=event)
-            images = _execute(store, request, emit)
-            emit(images=[(image.id, image.references) for image in images])
+            store = ImageStore(root, scope=job.scope)
+            store.on_event = lambda action, subject, details: agent.send(ImageEvent(action, subject, dict(details)))
+            return messages.JobResult([(image.id, image.references) for image in _execute(store, job, agent)])
         except (ImageError, BuildError, OSError, MemoryError) as error:
-            emit(error=_message(error), code=_status_code(error))
+            raise HelperError(_status_code(error), _message(error)) from error
+
+    serve(AgentChannel(connection), messages.ImageJob, work)
 
 
 def _terminate_on_disconnect(connection: socket.socket) -> None:
@@ -143,72 +132,58 @@ def _terminate_on_disconnect(connection: socket.socket) -> None:
     terminate()
 
 
-def _execute(store: ImageStore, request: dict[str, Any], emit: Callable[..., None]) -> list[ImageInfo]:
+def _execute(store: ImageStore, job: messages.ImageJob, agent: AgentChannel) -> list[ImageInfo]:
     def progress(text: str) -> None:
-        emit(progress=text)
+        agent.send(messages.Progress(text))
 
     def on_transfer(transfer: Transfer) -> None:
-        emit(transfer=asdict(transfer))
+        agent.send(messages.Transferred(transfer))
 
     def on_pushed(manifest: Descriptor) -> None:
-        emit(pushed={"digest": manifest.digest, "size_bytes": manifest.size_bytes, "media_type": manifest.media_type})
+        agent.send(messages.Pushed(manifest.digest, manifest.size_bytes, manifest.media_type))
 
-    def open_upload() -> io.BufferedReader:
-        return outside(lambda: Path(request["upload"]).open("rb"))
-
-    match request["work"]:
-        case "pull":
-            return [
-                pull(
-                    store,
-                    name_to_pull(store, request["reference"], decode_login(request["login"])),
-                    progress,
-                    platform=request.get("platform", ""),
-                    on_transfer=on_transfer,
-                    login=decode_login(request["login"]),
-                )
-            ]
-        case "push":
-            return [
-                push(
-                    store,
-                    request["reference"],
-                    progress,
-                    on_transfer=on_transfer,
-                    on_pushed=on_pushed,
-                    login=decode_login(request["login"]),
-                )
-            ]
-        case "save":
-            with outside(lambda: Path(request["archive"]).open("wb")) as archive:
-                writer = ArchiveWriter(
-                    store, archive.write, leave_out=request["leave_out"], with_origins=request["with_origins"]
-                )
-                saved = list(writer.save(request["references"]))
-            for image in () if request["with_origins"] else saved:  # not for another node's fetch
-                store.announce("save", image)
-            return saved
-        case "accept":
-            with open_upload() as upload:
-                return [store.accept(upload, request["image_id"], request["reference"], request["tagged_at_unix_ms"])]
-        case "load":
-            with open_upload() as upload:
-                return list(store.load(upload))
-        case "import" | "commit":
-            with open_upload() as upload:
-                return [_create(store, upload, request)]
-        case other:
-            raise ImageError(f"this node does not support the image job {other!r}; upgrade it")
+    work = job.work
+    if isinstance(work, messages.Pull):
+        name = name_to_pull(store, work.reference, work.login)
+        return [pull(store, name, progress, platform=work.platform, on_transfer=on_transfer, login=work.login)]
+    if isinstance(work, messages.Push):
+        return [push(store, work.reference, progress, on_transfer=on_transfer, on_pushed=on_pushed, login=work.login)]
+    if isinstance(work, messages.Save):
+        return _save(store, work, Path(job.archive))
+    with outside(lambda: Path(job.archive).open("rb")) as archive:
+        return _add(store, work, archive)
 
 
-def _create(store: ImageStore, tar: io.BufferedReader, request: dict[str, Any]) -> ImageInfo:
-    name, configure = request["reference"], partial(apply_changes, lines=request["changes"])
-    if request["work"] == "import":
-        return store.import_rootfs(tar, name, configure=configure, platform=request.get("platform", ""))
-    parent = store.resolve(request["parent"])
-    configs = (read_config(json.dumps(document).encode()).config for document in request["configs"])
-    config = configure(reduce(overridden, configs, parent.config))
-    return commit(store, parent, tar, name, config=config, message=request["message"])
+def _save(store: ImageStore, work: messages.Save, path: Path) -> list[ImageInfo]:
+    with outside(lambda: path.open("wb")) as archive:
+        writer = ArchiveWriter(store, archive.write, leave_out=work.leave_out, with_origins=work.with_origins)
+        saved = list(writer.save(work.references))
+    if not work.with_origins:  # Another node's fetch is not a user's save.
+        for image in saved:
+            store.announce("save", image)
+    return saved
+
+
+def _add(
+    store: ImageStore,
+    work: messages.Load | messages.Accept | messages.Import | messages.Commit,
+    archive: io.BufferedReader,
+) -> list[ImageInfo]:
+    match work:
+        case messages.Load():
+            return list(store.load(archive))
+        case messages.Accept():
+            return [store.accept(archive, work.image_id, work.reference, work.tagged_at_unix_ms)]
+        case messages.Import():
+            configure = partial(apply_changes, lines=work.changes)
+            return [store.import_rootfs(archive, work.reference, configure=configure, platform=work.platform)]
+        case messages.Commit():
+            parent = store.resolve(work.parent)
+            config = parent.config
+            for document in work.configs:
+                config = overridden(config, read_config(json.dumps(document).encode()).config)
+            config = apply_changes(config, work.changes)
+            return [commit(store, parent, archive, work.reference, config=config, message=work.message)]
 
 
 # ---- builds ----------------------------------------------------------------------------------------
@@ -241,6 +216,22 @@ def build(
         with contextlib.suppress(SessionBroken):
             session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": _message(error)})
         _discard_input(connection)
+
+
+def _environment(settings: messages.BuildSettings) -> build_session.BuildEnvironment:
+    return build_session.BuildEnvironment(
+        Path(settings.images).resolve(),
+        Path(settings.runtime_socket),
+        allows_privileged=settings.allows_privileged,
+        callback_socket=Path(settings.callback_socket),
+        allows_host_network=settings.allows_host_network,
+        network=RoutedBuildNetwork(
+            settings.network_socket, settings.host_gateway, settings.overlay_port, is_confined=bool(settings.scope.team)
+        ),
+        scope=settings.scope,
+        local_uid=settings.local_uid,
+        quota_group=settings.quota_group,
+    )
 
 
 def _discard_input(connection: socket.socket) -> None:
@@ -284,35 +275,21 @@ def main() -> None:
             pid = os.fork()
             if pid == 0:
                 control.close()
-                _child(json.loads(settings), socket.socket(fileno=descriptor), is_overloaded=is_overloaded)
+                _child(settings, socket.socket(fileno=descriptor), is_overloaded=is_overloaded)
             children.pids.add(pid)
             os.close(descriptor)
 
 
-def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded: bool) -> NoReturn:
-    status, daemon_dirs = 1, sys.argv[1:]
+def _child(encoded_settings: bytes, connection: socket.socket, *, is_overloaded: bool) -> NoReturn:
+    status = 1
+    daemon_dirs = sys.argv[1:]
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGTERM, _on_sigterm)
         limit_memory()
-        if settings:
-            scope = _parse_scope(settings)
-            environment = build_session.BuildEnvironment(
-                Path(settings["images"]).resolve(),
-                Path(settings["runtime_socket"]),
-                allows_privileged=settings["allows_privileged"] == "yes",
-                callback_socket=Path(settings["callback_socket"]),
-                allows_host_network=settings["allows_host_network"] == "yes",
-                network=RoutedBuildNetwork(
-                    settings["network_socket"],
-                    settings["host_gateway"],
-                    int(settings["overlay_port"]),
-                    is_confined=bool(scope.team),
-                ),
-                scope=scope,
-                local_uid=settings.get("local_uid", ""),
-                quota_group=settings.get("quota_group", ""),
-            )
+        settings = decode(encoded_settings, messages.BuildSettings | None)
+        if settings is not None:
+            environment = _environment(settings)
             build(connection, environment, is_overloaded=is_overloaded, confine=partial(sandbox.enter, daemon_dirs))
         else:
             serve_job(connection, daemon_dirs)

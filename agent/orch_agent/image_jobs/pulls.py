@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from orch_agent.errors import RelayFailed
-from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
+from orch_agent.errors import HelperDied, RelayFailed
+from orch_agent.image_jobs.messages import ImageJob, Pull, Transferred
+from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.single_flight import SingleFlight
 from orch_images.errors import ImageError
-from orch_images.registry.credentials import encode_login
+from orch_images.registry.credentials import to_login
 from orch_proto import node_pb2 as calls
 from orch_support import loggers
 
@@ -51,26 +52,20 @@ class ImagePulls:
         await self._in_progress.run((reference, platform), lambda: self._pull(reference, login, platform))
 
     async def _pull(self, reference: str, login: calls.RegistryLogin | None, platform: str) -> None:
-        request: dict[str, object] = {
-            "work": "pull",
-            "reference": reference,
-            "platform": platform,
-            "root": str(self._root),
-            "login": encode_login(login),
-        }
+        job = ImageJob(str(self._root), Pull(reference, to_login(login), platform))
         started_s = asyncio.get_running_loop().time()
         log.info("image.pulling", image=reference)
         try:
             async with self._slots, asyncio.timeout(PULL_TIMEOUT_S), self._workers.worker() as worker:
-                async for event in run_job(worker, request):
-                    if "transfer" in event:
-                        self.transfers[reference] = parse_transfer(event)
-                    if "error" in event:
-                        raise PullFailed(str(event["error"]))
+                async for output in worker.run(job):
+                    if isinstance(output, Transferred):
+                        self.transfers[reference] = output.to_proto()
         except TimeoutError:
             raise PullFailed(f"cannot pull {reference}: it took more than {PULL_TIMEOUT_S:g} s; try again") from None
-        except RelayFailed as error:
+        except HelperDied as error:
             raise PullFailed(f"cannot pull {reference}: {error}") from error
+        except RelayFailed as error:
+            raise PullFailed(str(error)) from error
         finally:
             self.transfers.pop(reference, None)
         elapsed_s = asyncio.get_running_loop().time() - started_s

@@ -22,7 +22,7 @@ from orch_images.errors import ImageError, ImageNotFound, InvalidReference
 from orch_images.files import tree_bytes
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo, write_config
-from orch_images.registry.credentials import decode_login, encode_login
+from orch_images.registry.credentials import to_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.pull import describe, exposed_ports, resolve
 from orch_images.store import ImageStore
@@ -278,7 +278,7 @@ def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
 
 
 def _resolve(call: calls.ImageResolveCall) -> calls.ImageResolveResult:
-    login = decode_login(encode_login(call.login))
+    login = to_login(call.login)
     if not call.describe:
         pinned = resolve(call.reference, login=login)
         ports = exposed_ports(pinned, login) if call.with_ports else ()

@@ -20,10 +20,11 @@ from orch_agent.client_threads import run_for_client
 from orch_agent.containers.file_calls import FileCalls
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
+from orch_agent.image_jobs import messages as jobs
 from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector
 from orch_agent.image_jobs.peers import ImagePeers
-from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive, archive_pipe, parse_transfer, run_job
+from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive, archive_pipe
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.runtime import EventSink
 from orch_agent.session.calls import call_error, image_summary, unix_ms
@@ -32,11 +33,11 @@ from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_images.model import ImageInfo
-from orch_images.registry.credentials import decode_login, encode_login
+from orch_images.registry.credentials import to_login
 from orch_images.registry.errors import RegistryDenied
 from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
-from orch_model.access.image_scope import repository_of
+from orch_model.access.image_scope import ImageScope, repository_of
 from orch_model.access.paths import is_task_id
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts, container_key
@@ -148,20 +149,12 @@ class RelayServer:
 
     async def _serve_call(self, call: calls.RelayCall, client: ClientStream) -> None:
         reserved = map(repository_of, call.reserved_images)  # A leader of 0.1.0 also reserves single tags.
-        scope = {"team": call.team, "reserved_images": " ".join(reserved)}
+        scope = ImageScope(call.team, tuple(reserved))
         match call.WhichOneof("call"):
             case "logs":
                 await self._serve_logs(call.logs, client)
-            case "image_load" | "image_commit" as kind:
-                await self._serve_image_job(client, {"work": kind.removeprefix("image_"), **scope}, call)
-            case "image_pull" | "image_push" as kind:
-                job: dict[str, object] = {
-                    "work": kind.removeprefix("image_"),
-                    "reference": getattr(call, kind).reference,
-                    "login": encode_login(getattr(call, kind).login),
-                    "platform": call.image_pull.platform,
-                }
-                await self._serve_image_job(client, {**job, **scope})
+            case "image_load" | "image_import" | "image_commit" | "image_pull" | "image_push":
+                await self._serve_image_job(call, client, scope)
             case "image_save":
                 await self._serve_image_save(call.image_save, client)
             case "image_fetch":
@@ -171,15 +164,6 @@ class RelayServer:
             case "registry_check":
                 await _check_login(call.client, call.registry_check.login)
                 await client.send(calls.RelayOutput(result=calls.RelayResult()))
-            case "image_import":
-                changes = list(call.image_import.changes)
-                job = {
-                    "work": "import",
-                    "reference": call.image_import.reference,
-                    "changes": changes,
-                    "platform": call.image_import.platform,
-                }
-                await self._serve_image_job(client, {**job, **scope})
             case "image_build":
                 await self._builds.serve(client, scope, for_admin=not call.client)
             case "volume_read" | "volume_write":
@@ -258,22 +242,21 @@ class RelayServer:
 
     # ---- images ------------------------------------------------------------------------------------
 
-    async def _serve_image_job(
-        self, client: ClientStream, job: dict[str, object], call: calls.RelayCall | None = None
-    ) -> None:
+    async def _serve_image_job(self, call: calls.RelayCall, client: ClientStream, scope: ImageScope) -> None:
         """Saves the upload or a container's changes to a file, runs the job in a worker and streams its events."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The worker starts up while the upload is being received.
         async with self._workers.worker() as worker:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="upload-") as upload:
                 await client.send(calls.RelayOutput(ready=True))
-                if call is not None and call.HasField("image_commit"):
-                    job |= await self._files.write_changes(call.image_commit, upload.file)
+                work: jobs.Work
+                if call.HasField("image_commit"):
+                    work = await self._files.write_changes(call.image_commit, upload.file)
                 else:
                     await _receive_upload(client, upload.file)
-                job = {**job, "root": str(self._images.root), "upload": upload.name}
-                async for event in run_job(worker, job):
-                    await self._forward_image_event(client, event)
+                    work = _image_work(call)
+                async for output in worker.run(jobs.ImageJob(str(self._images.root), work, upload.name, scope)):
+                    await self._forward_job_output(client, output)
 
     async def _serve_image_save(self, call: calls.ImageSaveCall, client: ClientStream) -> None:
         """Streams an image archive to the client while a worker process writes it."""
@@ -286,18 +269,12 @@ class RelayServer:
 
             forwarding = asyncio.create_task(forward(), name="image-save")
             try:
-                job: dict[str, object] = {
-                    "work": "save",
-                    "references": list(call.references),
-                    "leave_out": list(call.chains_here)[: defaults.FETCH_CHAINS_MAX],
-                    "with_origins": call.with_origins,
-                    "root": str(self._images.root),
-                    "archive": path,
-                }
-                async for event in run_job(worker, job):
-                    if "images" in event:
+                leave_out = list(call.chains_here)[: defaults.FETCH_CHAINS_MAX]
+                work = jobs.Save(list(call.references), leave_out, call.with_origins)
+                async for output in worker.run(jobs.ImageJob(str(self._images.root), work, path)):
+                    if isinstance(output, jobs.JobResult):
                         await forwarding  # Send the whole archive before the result.
-                    await self._forward_image_event(client, event)
+                    await self._forward_job_output(client, output)
             finally:
                 forwarding.cancel()
                 await asyncio.gather(forwarding, return_exceptions=True)
@@ -341,24 +318,35 @@ class RelayServer:
         )
         await client.send(calls.RelayOutput(result=calls.RelayResult(image_prune=pruned)))
 
-    async def _forward_image_event(self, client: ClientStream, event: dict[str, object]) -> None:
-        if "progress" in event:
-            progress = calls.BuildProgress(text=str(event["progress"]))
-            await client.send(calls.RelayOutput(build_progress=progress))
-        elif "transfer" in event:
-            await client.send(calls.RelayOutput(image_transfer=parse_transfer(event)))
-        elif isinstance(pushed := event.get("pushed"), dict):
-            await client.send(calls.RelayOutput(pushed=calls.ManifestDescriptor(**pushed)))
-        elif "error" in event:
-            raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
-        elif isinstance(done := event.get("images"), list):
-            infos = (replace(self._images.resolve(image_id), references=tuple(names)) for image_id, names in done)
-            images = await asyncio.to_thread(list, (image_summary(info, self._node()) for info in infos))
-            await client.send(calls.RelayOutput(result=calls.RelayResult(images=images)))
+    async def _forward_job_output(self, client: ClientStream, output: jobs.JobOutput) -> None:
+        match output:
+            case jobs.Progress(text):
+                await client.send(calls.RelayOutput(build_progress=calls.BuildProgress(text=text)))
+            case jobs.Transferred():
+                await client.send(calls.RelayOutput(image_transfer=output.to_proto()))
+            case jobs.Pushed(digest, size_bytes, media_type):
+                manifest = calls.ManifestDescriptor(digest=digest, size_bytes=size_bytes, media_type=media_type)
+                await client.send(calls.RelayOutput(pushed=manifest))
+            case jobs.JobResult(done):
+                infos = (replace(self._images.resolve(image_id), references=names) for image_id, names in done)
+                images = await asyncio.to_thread(list, (image_summary(info, self._node()) for info in infos))
+                await client.send(calls.RelayOutput(result=calls.RelayResult(images=images)))
+
+
+def _image_work(call: calls.RelayCall) -> jobs.Work:
+    match call.WhichOneof("call"):
+        case "image_pull":
+            return jobs.Pull(call.image_pull.reference, to_login(call.image_pull.login), call.image_pull.platform)
+        case "image_push":
+            return jobs.Push(call.image_push.reference, to_login(call.image_push.login))
+        case "image_import":
+            return jobs.Import(call.image_import.reference, list(call.image_import.changes), call.image_import.platform)
+        case _:
+            return jobs.Load()
 
 
 async def _check_login(client: str, login: calls.RegistryLogin) -> None:
-    credentials = decode_login(encode_login(login))
+    credentials = to_login(login)
     if credentials is None:
         raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
     try:

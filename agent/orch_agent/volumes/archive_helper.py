@@ -1,22 +1,19 @@
 """A helper process that packs or unpacks a volume. It can reach only the volume's directory.
 
-It takes one JSON argument, ``{"work": "pack" or "unpack", "directory", "exact"}``. The archive goes through standard
-output or input. Each line on standard error is a JSON event: progress, a `VolumeReport`, or a final error.
-
-Packing reports the size, waits for a line of input, writes the archive and reports warnings. Unpacking reports once the
-data is on disk. With `exact`, the last report of either has the fingerprint.
+With `exact`, which is for a move, the last `Report` of either has the fingerprint.
 """
 
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import signal
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
 
 from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
 from orch_agent.volumes import reading, unpacking
@@ -25,71 +22,114 @@ from orch_images import files
 from orch_images.errors import ImageError
 from orch_kernel import KernelError, private_root, process
 from orch_proto import defaults
+from orch_support.helper_protocol import (
+    AgentChannel,
+    HelperError,
+    Message,
+    serve,
+)
+
+_Phase = Literal["PHASE_COPYING", "PHASE_VERIFYING"]
+_Size = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
-def _emit(**event: object) -> None:
-    print(json.dumps(event), file=sys.stderr, flush=True)  # noqa: T201 -- the protocol with the parent
+class Pack(Message, frozen=True):
+    """The request to report the size, wait for `Proceed`, write the archive to standard output and report warnings."""
+
+    directory: str
+    exact: bool
 
 
-class _Progress:
+class Unpack(Message, frozen=True):
+    """The request to unpack the archive on standard input, and to report once the data is on disk."""
+
+    directory: str
+    exact: bool
+
+
+class Proceed(Message, frozen=True):
+    """Tells the helper that the caller is ready for the archive."""
+
+
+class Progress(Message, frozen=True):
+    """The fields of an `ImageTransfer` that the helper knows."""
+
+    phase: _Phase
+    done_bytes: _Size
+
+
+class Report(Message, frozen=True):
+    """The fields of a `VolumeReport` that the helper knows."""
+
+    size_bytes: _Size = 0
+    warnings: tuple[str, ...] = ()
+    fingerprint: str = ""
+
+
+class _Meter:
     """Counts bytes, and reports the count at intervals."""
 
-    def __init__(self, phase: str) -> None:
+    def __init__(self, agent: AgentChannel, phase: _Phase) -> None:
+        self._agent = agent
         self._phase = phase
         self._next_s = 0.0
         self.done_bytes = 0
 
-    def __call__(self, size_bytes: int) -> None:
+    def add(self, size_bytes: int) -> None:
         self.done_bytes += size_bytes
-        if (now_s := time.monotonic()) >= self._next_s:
+        now_s = time.monotonic()
+        if now_s >= self._next_s:
             self._next_s = now_s + defaults.TRANSFER_PROGRESS_MS / 1000
-            _emit(progress={"phase": self._phase, "done_bytes": self.done_bytes})
+            self._agent.send(Progress(self._phase, self.done_bytes))
 
 
-def _pack(directory: str, *, exact: bool) -> None:
-    _emit(report={"size_bytes": reading.measure(directory)})
-    if not sys.stdin.readline():
-        return
-    if exact:
-        files.sync_tree(Path(directory))  # until the switch, this copy has to survive a power loss
-    progress = _Progress("PHASE_COPYING")
+def _pack(request: Pack, agent: AgentChannel) -> Report:
+    agent.send(Report(size_bytes=reading.measure(request.directory)))
+    if agent.receive(Proceed) is None:
+        raise VolumeError("the transfer was interrupted")
+    if request.exact:
+        files.sync_tree(Path(request.directory))  # until the switch, this copy has to survive a power loss
+    copied = _Meter(agent, "PHASE_COPYING")
     with open(1, "wb", buffering=defaults.RELAY_CHUNK_BYTES) as output:
-        warnings = reading.pack(directory, output.write, exact=exact, on_data=progress)
-    _emit(report={"size_bytes": progress.done_bytes, "warnings": warnings})
-    if exact:
-        _emit(report={"fingerprint": reading.fingerprint(directory, _Progress("PHASE_VERIFYING"))})
+        warnings = reading.pack(request.directory, output.write, exact=request.exact, on_data=copied.add)
+    packed = Report(size_bytes=copied.done_bytes, warnings=tuple(warnings))
+    if not request.exact:
+        return packed
+    agent.send(packed)
+    return Report(fingerprint=reading.fingerprint(request.directory, _Meter(agent, "PHASE_VERIFYING").add))
 
 
-def _unpack(directory: str, *, exact: bool) -> None:
-    progress = _Progress("PHASE_COPYING")
+def _unpack(request: Unpack, agent: AgentChannel) -> Report:
+    copied = _Meter(agent, "PHASE_COPYING")
     with open(0, "rb", buffering=0) as source:
-        unpacking.unpack(source, directory, exact=exact, on_data=progress)
-    files.sync_tree(Path(directory))
-    found = reading.fingerprint(directory, _Progress("PHASE_VERIFYING"), from_disk=True) if exact else ""
-    _emit(report={"size_bytes": progress.done_bytes, "fingerprint": found})
+        unpacking.unpack(source, request.directory, exact=request.exact, on_data=copied.add)
+    files.sync_tree(Path(request.directory))
+    fingerprint = ""
+    if request.exact:
+        fingerprint = reading.fingerprint(request.directory, _Meter(agent, "PHASE_VERIFYING").add, from_disk=True)
+    return Report(size_bytes=copied.done_bytes, fingerprint=fingerprint)
 
 
-def main() -> None:
-    """Does the work that the command-line argument describes."""
-    request = json.loads(sys.argv[1])
+def _work(request: Pack | Unpack, agent: AgentChannel) -> Report:
     try:
         process.prctl(process.PR_SET_PDEATHSIG, signal.SIGKILL)
         limit_memory()
         for pipe in (0, 1):
             with suppress(OSError):
                 fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, defaults.MIB)
-        if not os.geteuid():  # orchd is always root, at least in a user namespace
-            private_root.enter(writable=[Path(request["directory"])], readable=(), hidden=())
-        (_pack if request["work"] == "pack" else _unpack)(request["directory"], exact=request["exact"])
-    except (ImageError, VolumeError, KernelError, OSError) as error:
-        code = "INVALID_ARGUMENT" if isinstance(error, ImageError) else "FAILED_PRECONDITION"
-        _emit(error=str(error), code="RESOURCE_EXHAUSTED" if isinstance(error, unpacking.NoSpace) else code)
-        sys.exit(1)
-    except MemoryError:
+        if os.geteuid() == 0:  # orchd is always root, at least in a user namespace
+            private_root.enter(writable=[Path(request.directory)], readable=(), hidden=())
+        return _pack(request, agent) if isinstance(request, Pack) else _unpack(request, agent)
+    except unpacking.NoSpace as error:
+        raise HelperError("RESOURCE_EXHAUSTED", str(error)) from error
+    except ImageError as error:
+        raise HelperError("INVALID_ARGUMENT", str(error)) from error
+    except (VolumeError, KernelError, OSError) as error:
+        raise HelperError("FAILED_PRECONDITION", str(error)) from error
+    except MemoryError as error:
         why = f"its hard links or attributes need more than {MEMORY_BYTES_MAX >> 30} GiB of memory"
-        _emit(error=f"{why}; copy its files with a task instead", code="FAILED_PRECONDITION")
-        sys.exit(1)
+        raise HelperError("FAILED_PRECONDITION", f"{why}; copy its files with a task instead") from error
 
 
 if __name__ == "__main__":
-    main()
+    serve(AgentChannel.inherited(), Pack | Unpack, _work)

@@ -1,19 +1,13 @@
-"""Runs one mount operation in a separate process, because an unreachable file server can block it indefinitely.
-
-The request is JSON on standard input, which keeps passwords out of the process list. On failure, the process prints the
-reason and exits with status 1.
-"""
+"""Runs one mount operation in a separate process, because an unreachable file server can block it indefinitely."""
 
 from __future__ import annotations
 
 import errno
-import json
 import os
 import signal
 import socket
 import subprocess
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +15,13 @@ from orch_agent.charging import charge_to
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_kernel import KernelError, mounts
 from orch_kernel.user_namespace import in_user_namespace
+from orch_support.helper_protocol import (
+    AgentChannel,
+    Done,
+    HelperError,
+    Message,
+    serve,
+)
 from orch_support.state_files import sync_directory
 
 #: The mount(2) flags, with the options that set and clear them. "bind", "move" and "remount" are deliberately omitted.
@@ -46,6 +47,57 @@ _HINTS: Final = {
     errno.EACCES: "check the credentials, and that the server allows this node",
     errno.EPERM: "check that orchd runs as root, and that the server allows this node",
 }
+
+
+class Mount(Message, frozen=True):
+    """Mounts a device or a file server's share."""
+
+    kind: str
+    device: str
+    options: Sequence[str]
+
+
+class MountImage(Message, frozen=True):
+    """Mounts the layers of an image read-only. The topmost comes first."""
+
+    layers: Sequence[str]
+
+
+class MountLayer(Message, frozen=True):
+    """Mounts the file that holds a writable layer, and creates it if necessary."""
+
+    backing_file: str
+    size_bytes: int
+    is_durable: bool
+
+
+class Populate(Message, frozen=True):
+    """Fills an empty volume from `path` in an image, at the expense of `cgroups`."""
+
+    layers: Sequence[str]
+    path: str
+    cgroups: Sequence[str]
+
+
+class CheckSubpath(Message, frozen=True):
+    """Checks that a path exists below the mount point."""
+
+    subpath: str
+
+
+class Unmount(Message, frozen=True):
+    """Detaches the topmost mount."""
+
+
+Operation = Mount | MountImage | MountLayer | Populate | CheckSubpath | Unmount
+
+
+class MountRequest(Message, frozen=True):
+    """The request for one operation on a mount point."""
+
+    point: str
+    operation: Operation
+    timeout_s: float
 
 
 def kernel_arguments(kind: str, device: str, options: Sequence[str]) -> tuple[int, str]:
@@ -81,10 +133,6 @@ def _resolve(host: str) -> str:
     return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
 
 
-def _mount(point: str, kind: str, device: str, options: Sequence[str]) -> None:
-    mounts.mount(device, point, kind, *kernel_arguments(kind, device, options))
-
-
 def _mount_image(point: str, layers: Sequence[str]) -> None:
     # mount(2) takes one page of options, so layers are named by descriptor. The empty mount point is the lowest
     # layer, because an overlay without an upper directory needs at least two.
@@ -94,7 +142,7 @@ def _mount_image(point: str, layers: Sequence[str]) -> None:
     mounts.mount("overlay", point, "overlay", mounts.MS_RDONLY | mounts.MS_NODEV, data)
 
 
-def _mount_layer(point: str, backing_file: str, size_bytes: int, is_durable: bool) -> None:  # noqa: FBT001 -- from JSON
+def _mount_layer(point: str, backing_file: str, size_bytes: int, *, is_durable: bool) -> None:
     # "discard" returns the space of deleted files to the node. The kernel frees the loop device with the last unmount.
     mount = ["mount", "-n", "-t", "ext4", "-o", "loop,discard,noinit_itable"]
     path = Path(backing_file)
@@ -141,28 +189,30 @@ def _check_subpath(point: str, subpath: str) -> None:
         raise OSError(f"subpath {subpath}: {os.strerror(error.number)}; name a path that exists in it") from error
 
 
-_OPERATIONS: Final[dict[str, Callable[..., None]]] = {
-    "mount": _mount,
-    "mount_image": _mount_image,
-    "mount_layer": _mount_layer,
-    "populate": _populate,
-    "check_subpath": _check_subpath,
-    "unmount": mounts.unmount,
-}
-
-
-def main() -> None:
-    """Executes the request read from standard input."""
-    request = json.load(sys.stdin)
-    signal.alarm(int(request["timeout_s"]) + 2)  # in case the agent dies before it can kill this process
+def _work(request: MountRequest, _agent: AgentChannel) -> Done:
+    signal.alarm(int(request.timeout_s) + 2)  # in case the agent dies before it can kill this process
+    point = request.point
     try:
-        _OPERATIONS[request["operation"]](*request["arguments"])
+        match request.operation:
+            case Mount(kind, device, options):
+                mounts.mount(device, point, kind, *kernel_arguments(kind, device, options))
+            case MountImage(layers):
+                _mount_image(point, layers)
+            case MountLayer(backing_file, size_bytes, is_durable):
+                _mount_layer(point, backing_file, size_bytes, is_durable=is_durable)
+            case Populate(layers, path, cgroups):
+                _populate(point, layers, path, cgroups)
+            case CheckSubpath(subpath):
+                _check_subpath(point, subpath)
+            case Unmount():
+                mounts.unmount(point)
     except KernelError as error:
         hint = _HINTS.get(error.number, "check that the device or server is available on this node")
-        sys.exit(f"{os.strerror(error.number)}; {hint}")
+        raise HelperError("FAILED_PRECONDITION", f"{os.strerror(error.number)}; {hint}") from error
     except (OSError, ValueError) as error:
-        sys.exit(str(error))
+        raise HelperError("FAILED_PRECONDITION", str(error)) from error
+    return Done()
 
 
 if __name__ == "__main__":
-    main()
+    serve(AgentChannel.inherited(), MountRequest, _work)

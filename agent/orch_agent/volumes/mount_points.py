@@ -12,26 +12,24 @@ import contextlib
 import hashlib
 import json
 import re
-import signal
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
+from orch_agent.errors import HelperDied, RelayFailed
+from orch_agent.helper_process import start_helper
+from orch_agent.volumes import mount_helper
 from orch_agent.volumes.store import VolumeError
-from orch_kernel.interpreter import python_module
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_key
 from orch_model.volumes.drivers import FileSystem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_support import loggers
-from orch_support.waiting import exits_within
 
 log = loggers.get("volumes")
-_HELPER: Final = python_module("orch_agent.volumes.mount_helper")
 _IMAGE_PREFIX: Final = "image-"
-#: How long a killed helper gets to exit. A process that is stuck in the kernel may never do so.
 _KILL_WAIT_S: Final = 1.0
 
 
@@ -52,7 +50,7 @@ class MountPoints:
         """
         arguments = (file_system.type, file_system.device, file_system.options)
         key = hashlib.sha256(json.dumps([name, *arguments]).encode()).hexdigest()[:16]
-        return await self._acquire(task_id, f"volume-{key}", "mount", arguments)
+        return await self._acquire(task_id, f"volume-{key}", mount_helper.Mount(*arguments))
 
     async def mount_image(self, task_id: str, image_id: str, layers: Sequence[str]) -> Path:
         """Mounts an image read-only for a task and returns the mount point. Layers are listed topmost first.
@@ -60,7 +58,7 @@ class MountPoints:
         Raises:
             VolumeError: the mount failed or timed out.
         """
-        return await self._acquire(task_id, _IMAGE_PREFIX + image_id, "mount_image", (layers,))
+        return await self._acquire(task_id, _IMAGE_PREFIX + image_id, mount_helper.MountImage(layers))
 
     async def mount_layer(self, task: Task, backing_file: Path, size_bytes: int) -> Path:
         """Mounts a file system of a fixed size for a writable layer, creating it if necessary. Returns its mount point.
@@ -68,8 +66,8 @@ class MountPoints:
         Raises:
             VolumeError: the node lacks mkfs.ext4, loop devices or permission to use them.
         """
-        arguments = str(backing_file), size_bytes, is_standalone(task)
-        return await self._acquire(task.id, f"layer-{container_key(task)}", "mount_layer", arguments)
+        operation = mount_helper.MountLayer(str(backing_file), size_bytes, is_durable=is_standalone(task))
+        return await self._acquire(task.id, f"layer-{container_key(task)}", operation)
 
     def layer_point(self, key: str) -> Path:
         """Returns the mount point that `mount_layer` uses for a `container_key`."""
@@ -84,7 +82,9 @@ class MountPoints:
             VolumeError: the copy failed or timed out.
         """
         async with self._lock(point.parent.name):
-            await _run_helper("populate", (str(point), layers, path, cgroups), defaults.VOLUME_COPY_TIMEOUT_MS / 1000)
+            await _run_helper(
+                point, mount_helper.Populate(layers, path, cgroups), defaults.VOLUME_COPY_TIMEOUT_MS / 1000
+            )
 
     async def check_subpath(self, point: Path, subpath: str) -> None:
         """Checks that a path exists in a mounted file system.
@@ -92,7 +92,7 @@ class MountPoints:
         Raises:
             VolumeError: the path does not exist, or the check timed out.
         """
-        await _run_helper("check_subpath", (str(point), subpath), self._timeout_s)
+        await _run_helper(point, mount_helper.CheckSubpath(subpath), self._timeout_s)
 
     def image_ids(self) -> set[str]:
         """Returns the IDs of the mounted images."""
@@ -114,14 +114,14 @@ class MountPoints:
     def _lock(self, key: str) -> asyncio.Lock:
         return self._locks.setdefault(key, asyncio.Lock())
 
-    async def _acquire(self, task_id: str, key: str, operation: str, arguments: Sequence[object]) -> Path:
+    async def _acquire(self, task_id: str, key: str, operation: mount_helper.Operation) -> Path:
         users, point = self._root / key / "users", self._root / key / "data"
         users.mkdir(parents=True, exist_ok=True)
         (users / task_id).touch()
         async with self._lock(key):
             if not await asyncio.to_thread(_mount_count, point):
                 point.mkdir(exist_ok=True)
-                await _run_helper(operation, (str(point), *arguments), self._timeout_s)
+                await _run_helper(point, operation, self._timeout_s)
         return point
 
     async def _remove(self, directory: Path) -> None:
@@ -129,7 +129,7 @@ class MountPoints:
         async with self._lock(directory.name):
             # A helper left over from a killed agent may have mounted it a second time.
             for _ in range(await asyncio.to_thread(_mount_count, point)):
-                await _run_helper("unmount", (str(point),), self._timeout_s)
+                await _run_helper(point, mount_helper.Unmount(), self._timeout_s)
             if not _users(directory):
                 for empty in (point, directory / "users", directory):
                     with contextlib.suppress(FileNotFoundError):
@@ -146,22 +146,18 @@ def _mount_count(point: Path) -> int:
     return sum(line.split(b" ")[4] == escaped for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1])
 
 
-async def _run_helper(operation: str, arguments: Sequence[object], timeout_s: float) -> None:
-    request = json.dumps({"operation": operation, "arguments": arguments, "timeout_s": timeout_s}).encode()
-    pipe = asyncio.subprocess.PIPE
-    helper = await asyncio.create_subprocess_exec(*_HELPER, stdin=pipe, stderr=pipe)
+async def _run_helper(point: Path, operation: mount_helper.Operation, timeout_s: float) -> None:
+    request = mount_helper.MountRequest(str(point), operation, timeout_s)
     try:
-        async with asyncio.timeout(timeout_s):
-            _, reason = await helper.communicate(request)
+        async with (
+            start_helper(mount_helper.__name__, request, name="the mount helper", kill_wait_s=_KILL_WAIT_S) as helper,
+            asyncio.timeout(timeout_s),
+        ):
+            await helper.wait_until_done()
     except TimeoutError:
         raise VolumeError(f"timed out after {timeout_s:g} s; check that this node can reach the server") from None
-    finally:
-        if helper.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                helper.kill()
-            await exits_within(helper, _KILL_WAIT_S)
-    if helper.returncode == -signal.SIGKILL:
-        raise VolumeError("out of memory; set volume.nocopy to skip the image's files, or raise the quota")
-    if helper.returncode:
-        last_line = reason.decode(errors="replace").strip().rpartition("\n")[2]
-        raise VolumeError(last_line or f"the mount helper exited with status {helper.returncode}")
+    except RelayFailed as error:
+        if isinstance(error, HelperDied) and error.was_killed:
+            advice = "set volume.nocopy to skip the image's files, or raise the quota"
+            raise VolumeError(f"out of memory; {advice}") from error
+        raise VolumeError(str(error)) from error

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,9 +14,11 @@ import grpc
 from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
+from orch_agent.helper_process import HelperProcess, start_helper
+from orch_agent.volumes import archive_helper
+from orch_agent.volumes.archive_helper import Pack, Proceed, Progress, Report, Unpack
 from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace, require_space
-from orch_kernel.interpreter import python_module
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_support.cancellation import TaskGroup
@@ -26,50 +27,22 @@ from orch_support.fair_share import FairSlots
 _EXIT_TIMEOUT_S: Final = 60.0
 
 
-class _Helper:
-    """A running `archive_helper`. Its progress goes straight to the caller."""
-
-    def __init__(self, process: asyncio.subprocess.Process, client: ClientStream) -> None:
-        assert process.stdin is not None
-        assert process.stdout is not None
-        assert process.stderr is not None
-        self.input, self.output, self._events = process.stdin, process.stdout, process.stderr
-        self._client = client
-
-    async def report(self) -> calls.VolumeReport:
-        """Returns the helper's next report, or raises RelayFailed with its error."""
-        last_line = ""
-        while line := await self._events.readline():
-            if not line.startswith(b"{"):
-                last_line = line.decode(errors="replace").strip()
-            elif "progress" in (event := json.loads(line)):
-                await self._client.send(calls.RelayOutput(image_transfer=calls.ImageTransfer(**event["progress"])))
-            elif "report" in event:
-                return calls.VolumeReport(**event["report"])
-            else:
-                raise RelayFailed(event["code"], event["error"].encode(errors="replace").decode())
-        raise RelayFailed("INTERNAL", f"the process that copies the volume ended: {last_line or 'it was killed'}")
+def _start(work: type[Pack | Unpack], directory: Path, *, exact: bool) -> AbstractAsyncContextManager[HelperProcess]:
+    request = work(os.path.realpath(directory), exact)
+    name = "the process that copies the volume"
+    return start_helper(archive_helper.__name__, request, name=name, kill_wait_s=_EXIT_TIMEOUT_S)
 
 
-@asynccontextmanager
-async def _helper(work: str, directory: Path, client: ClientStream, *, exact: bool) -> AsyncIterator[_Helper]:
-    request = json.dumps({"work": work, "directory": os.path.realpath(directory), "exact": exact})  # noqa: ASYNC240
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        *python_module("orch_agent.volumes.archive_helper", request),
-        stdin=pipe,
-        stdout=pipe,
-        stderr=pipe,
-        limit=defaults.RELAY_CHUNK_BYTES,
-        start_new_session=True,
-    )
-    try:
-        yield _Helper(process, client)
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        async with asyncio.timeout(_EXIT_TIMEOUT_S):
-            await process.communicate()  # unread output would keep `wait` from returning
+async def _next_report(helper: HelperProcess, client: ClientStream) -> calls.VolumeReport:
+    """Returns the helper's next report, or raises RelayFailed. Its progress goes straight to the caller."""
+    while True:
+        message: Progress | Report = await helper.receive(Progress | Report)
+        if isinstance(message, Report):
+            return calls.VolumeReport(
+                size_bytes=message.size_bytes, warnings=message.warnings, fingerprint=message.fingerprint
+            )
+        transfer = calls.ImageTransfer(phase=message.phase, done_bytes=message.done_bytes)
+        await client.send(calls.RelayOutput(image_transfer=transfer))
 
 
 @asynccontextmanager
@@ -157,16 +130,16 @@ class VolumeTransfers:
             if call.exact and (users := self._users(call.name)):
                 raise VolumeInUse(f"{', '.join(users)} has not stopped; try again")
 
-        async with _helper("pack", Path(volume.path), client, exact=call.exact) as helper:
-            report = await helper.report()
+        async with _start(Pack, Path(volume.path), exact=call.exact) as helper:
+            report = await _next_report(helper, client)
             report.labels.update(volume.labels)
             report.is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
             await client.send(calls.RelayOutput(volume=report))
             await inputs.next("proceed")
             await require_intact()
-            helper.input.write(b"\n")
+            helper.send(Proceed())
             async with _tasks() as group:
-                packing = group.create_task(_outcome(helper.report()), name="volume-pack")
+                packing = group.create_task(_outcome(_next_report(helper, client)), name="volume-pack")
                 # The last chunk waits for the checks, so that a failed archive lacks its end marker.
                 held = b""
                 while data := await helper.output.read(defaults.RELAY_CHUNK_BYTES - len(held)):
@@ -178,7 +151,7 @@ class VolumeTransfers:
             await client.send(calls.RelayOutput(data=held))
             await client.send(calls.RelayOutput(volume=packed))
             if call.exact:
-                report = await helper.report()
+                report = await _next_report(helper, client)
                 await require_intact()
                 await client.send(calls.RelayOutput(volume=report))
 
@@ -197,10 +170,10 @@ class VolumeTransfers:
 
         try:
             await asyncio.to_thread(require_space, staged, call.needed_bytes)
-            async with _helper("unpack", staged, client, exact=call.exact) as helper, _tasks() as group:
+            async with _start(Unpack, staged, exact=call.exact) as helper, _tasks() as group:
                 await client.send(calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty)))
                 group.create_task(_feed(inputs, helper.input), name="volume-unpack")
-                await client.send(calls.RelayOutput(volume=await helper.report()))
+                await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))
             await asyncio.to_thread(
                 self._volumes.commit, call.name, staged, labels=call.labels, replace=call.replace, users=begin_commit
             )

@@ -1,12 +1,15 @@
 """Calls the daemon's `BuildCallbacks`, without importing gRPC into the build process."""
 
-import json
 import socket
 from collections.abc import Mapping
 from pathlib import Path
 
-from orch_images.registry.credentials import Login, decode_login
+from orch_builder.callbacks.messages import Answer, BuildRefused, Callback, FindLogin, ImageEvent
+from orch_images.registry.credentials import Login
 from orch_kernel.private_root import outside
+from orch_support.helper_protocol import (
+    AgentChannel,
+)
 
 _WAIT_S = 15.0
 
@@ -18,29 +21,29 @@ def cluster_login(socket_path: Path | None, image: str) -> Login | None:
         socket_path: the daemon's socket, or None outside a cluster.
         image: the image name from the Dockerfile.
     """
-    return decode_login(_call(socket_path, {"image": image}))
+    return _call(socket_path, FindLogin(image)).login
 
 
 def report_refusal(socket_path: Path | None, uid: str) -> None:
     """Reports to the audit log that a local user's build was refused."""
-    _call(socket_path, {"uid": uid})
+    _call(socket_path, BuildRefused(uid))
 
 
 def report_event(socket_path: Path | None, action: str, subject: str, attributes: Mapping[str, str]) -> None:
     """Reports an image event to the daemon."""
-    _call(socket_path, {"event": [action, subject, attributes]})
+    _call(socket_path, ImageEvent(action, subject, dict(attributes)))
 
 
-def _call(socket_path: Path | None, request: Mapping[str, object]) -> dict[str, str]:
+def _call(socket_path: Path | None, request: Callback) -> Answer:
     """Returns the daemon's response, which is empty if the call fails."""
     if socket_path is None:
-        return {}
+        return Answer()
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(_WAIT_S)
             outside(lambda: connection.connect(str(socket_path)))
-            connection.sendall(json.dumps(request).encode() + b"\n")
-            with connection.makefile("rb") as responses:
-                return dict(json.loads(responses.readline()))
+            agent = AgentChannel(connection)
+            agent.send(request)
+            return agent.receive(Answer) or Answer()
     except (OSError, ValueError):
-        return {}
+        return Answer()

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import grpc
 
-from orch_images.registry.credentials import encode_login
+from orch_builder.callbacks.messages import Answer, BuildRefused, Callback, FindLogin, ImageEvent
+from orch_images.registry.credentials import Login, to_login
 from orch_model.events import StoreEventSink
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
@@ -24,6 +23,10 @@ from orch_rpc.audit import LOCAL_BUILD, record_refusal
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial, from_status
 from orch_support import loggers
+from orch_support.helper_protocol import (
+    decode,
+    encode,
+)
 
 log = loggers.get("build")
 SOCKET_NAME = "build-calls.sock"
@@ -47,11 +50,7 @@ class BuildCallbacks:
         self.on_event: StoreEventSink = lambda *_: None
 
     async def run(self) -> None:
-        """Serves requests until cancelled.
-
-        Requests and responses are lines of JSON. A request with `image` returns the cluster's credentials, if there are
-        any. One with `event` is an image event, and one with `uid` a refusal for the audit log.
-        """
+        """Serves requests until cancelled."""
         with servers.unix_listener(self._socket, mode=0o600) as listener:
             try:
                 async with await asyncio.start_unix_server(self._respond, sock=listener) as server:
@@ -62,30 +61,30 @@ class BuildCallbacks:
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(2 * RPC_TIMEOUT_S):
-                request = json.loads(await reader.readline())
-                writer.write(json.dumps(await self._handle(request)).encode() + b"\n")
+                request = decode(await reader.readline(), Callback)
+                writer.write(encode(await self._handle(request)))
                 await writer.drain()
         writer.close()
 
-    async def _handle(self, request: dict[str, Any]) -> dict[str, str]:
-        if "event" in request:
-            self.on_event(*request["event"])
-            return {}
-        if "image" in request:
-            return await self._login(request["image"])
-        record_refusal(
-            LOCAL_BUILD, Caller(CallerKind.LOCAL), AuditAction(f"build an image as UID {request['uid']}"), Denial.POLICY
-        )
-        return {}
+    async def _handle(self, request: Callback) -> Answer:
+        match request:
+            case FindLogin(image):
+                return Answer(await self._login(image))
+            case ImageEvent(action, subject, attributes):
+                self.on_event(action, subject, attributes)
+            case BuildRefused(uid):
+                refused = AuditAction(f"build an image as UID {uid}")
+                record_refusal(LOCAL_BUILD, Caller(CallerKind.LOCAL), refused, Denial.POLICY)
+        return Answer()
 
-    async def _login(self, reference: str) -> dict[str, str]:
+    async def _login(self, reference: str) -> Login | None:
         channel = self._channel()
         if channel is None:
-            return {}
+            return None
         request = dispatcher.BuildLoginRequest(node_id=self._node_id, reference=reference)
         try:
-            return encode_login(await dispatcher_pb2_grpc.RelayStub(channel).BuildLogin(request, timeout=RPC_TIMEOUT_S))
+            return to_login(await dispatcher_pb2_grpc.RelayStub(channel).BuildLogin(request, timeout=RPC_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             reason = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
             log.info("build.credentials_unavailable", image=reference, reason=reason)
-            return {}
+            return None

@@ -1,6 +1,6 @@
 """Selects registry credentials: the cluster's, or those in the node's Docker configuration."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -38,20 +38,8 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
         raise SettingsInvalid(str(error)) from error
 
 
-def encode_login(login: RegistryLogin | None) -> dict[str, str]:
-    """Encodes credentials for an image worker. None becomes an empty dictionary."""
+def to_login(login: RegistryLogin | None) -> Login | None:
+    """Returns the credentials in a message, or None if it names no registry."""
     if login is None or not login.registry:
-        return {}
-    return {
-        "registry": login.registry,
-        "username": login.username,
-        "password": login.password,
-        "identity_token": login.identity_token,
-    }
-
-
-def decode_login(request: Mapping[str, str]) -> Login | None:
-    """Decodes the result of `encode_login`."""
-    if not request:
         return None
-    return Login(request["registry"], Credentials(request["username"], request["password"], request["identity_token"]))
+    return Login(login.registry, Credentials(login.username, login.password, login.identity_token))

@@ -13,7 +13,8 @@ import pytest
 
 from orch_agent.containers.copy_worker import (
     ContainerUnpacker,
-    CopyFailedError,
+    CopyIn,
+    CopyOut,
     Destination,
     base_name,
     copy_in,
@@ -22,6 +23,9 @@ from orch_agent.containers.copy_worker import (
 from orch_images.layers.size_limit import LayerLimit
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarStream
+from orch_support.helper_protocol import (
+    HelperError,
+)
 from unit.images import archives
 
 JOB: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}
@@ -53,13 +57,17 @@ def make_tar(*entries: tuple[str, bytes | None]) -> io.BytesIO:
     return target
 
 
+def extract(descriptor: int, fields: dict[str, Any], archive: io.BytesIO) -> None:
+    copy_in(CopyIn(descriptor, **fields), archive)
+
+
 def file_in(descriptor: int, path: str, content: bytes = b"new") -> None:
-    copy_in(descriptor, {**JOB, "path": path, "source_name": "f"}, make_tar(("f", content)))
+    extract(descriptor, {**JOB, "path": path, "source_name": "f"}, make_tar(("f", content)))
 
 
 def names_out(descriptor: int, path: str, *, follow_link: bool = False) -> dict[str, tarfile.TarInfo]:
     target = io.BytesIO()
-    copy_out(descriptor, {"path": path, "follow_link": follow_link}, target)
+    copy_out(CopyOut(descriptor, path, follow_link=follow_link), target)
     target.seek(0)
     with tarfile.open(fileobj=target) as tar:
         return {info.name: info for info in tar}
@@ -78,9 +86,9 @@ def test_file_destinations(root: tuple[Path, int]) -> None:
     assert (directory / "data/other").read_bytes() == b"newer"
     assert (directory / "data/other").stat().st_ino == inode, "bind mounts need the file to be overwritten in place"
     for missing in ("/no/where", "/nowhere/"):
-        with pytest.raises(CopyFailedError) as caught:
+        with pytest.raises(HelperError) as caught:
             file_in(descriptor, missing)
-        assert caught.value.code == "NOT_FOUND"
+        assert caught.value.kind == "NOT_FOUND"
 
 
 def test_directory_destinations(root: tuple[Path, int]) -> None:
@@ -88,13 +96,13 @@ def test_directory_destinations(root: tuple[Path, int]) -> None:
     directory, descriptor = root
     request = {**JOB, "source_name": "t", "source_is_directory": True}
     entries = (("t", None), ("t/sub", None), ("t/sub/a", b"A"))
-    copy_in(descriptor, {**request, "path": "/data"}, make_tar(*entries))
-    copy_in(descriptor, {**request, "path": "/fresh"}, make_tar(*entries))
-    copy_in(descriptor, {**request, "path": "/data", "contents_only": True}, make_tar(*entries))
+    extract(descriptor, {**request, "path": "/data"}, make_tar(*entries))
+    extract(descriptor, {**request, "path": "/fresh"}, make_tar(*entries))
+    extract(descriptor, {**request, "path": "/data", "contents_only": True}, make_tar(*entries))
     for place in ("data/t/sub/a", "fresh/sub/a", "data/sub/a"):
         assert (directory / place).read_bytes() == b"A"
-    with pytest.raises(CopyFailedError, match="cannot overwrite a file"):
-        copy_in(descriptor, {**request, "path": "/fresh/sub/a"}, make_tar(*entries))
+    with pytest.raises(HelperError, match="cannot overwrite a file"):
+        extract(descriptor, {**request, "path": "/fresh/sub/a"}, make_tar(*entries))
 
 
 @pytest.mark.parametrize("target", ["../../neighbour", "{outside}"])
@@ -104,9 +112,9 @@ def test_symlinks_cannot_escape_the_root(root: tuple[Path, int], target: str) ->
     (directory / "data/link").symlink_to(target.format(outside=directory.parent / "neighbour"))
     (directory.parent / "secret").write_text("secret")
     (directory / "data/peek").symlink_to(directory.parent / "secret")
-    with pytest.raises(CopyFailedError):
+    with pytest.raises(HelperError):
         file_in(descriptor, "/data/link/f")
-    with pytest.raises(CopyFailedError):
+    with pytest.raises(HelperError):
         names_out(descriptor, "/data/peek", follow_link=True)
     assert names_out(descriptor, "/data/peek")["peek"].issym()
 
@@ -115,10 +123,10 @@ def test_kernel_file_systems_are_not_written(root: tuple[Path, int]) -> None:
     """Nothing is written to procfs through any link, and magic links are not followed."""
     descriptor = os.open("/", os.O_PATH)
     try:
-        with pytest.raises(CopyFailedError) as caught:
+        with pytest.raises(HelperError) as caught:
             file_in(descriptor, "/proc/sys/x")
-        assert caught.value.code == "PERMISSION_DENIED"
-        with pytest.raises(CopyFailedError):
+        assert caught.value.kind == "PERMISSION_DENIED"
+        with pytest.raises(HelperError):
             names_out(descriptor, f"/proc/{os.getpid()}/cwd/", follow_link=True)
     finally:
         os.close(descriptor)
@@ -128,13 +136,13 @@ def test_kernel_file_systems_are_not_written(root: tuple[Path, int]) -> None:
 def test_escaping_entry_names_are_refused(root: tuple[Path, int], name: str) -> None:
     """An entry that contains ".." or lies outside the copied directory is refused."""
     _, descriptor = root
-    with pytest.raises(CopyFailedError) as caught:
-        copy_in(
+    with pytest.raises(HelperError) as caught:
+        extract(
             descriptor,
             {**JOB, "path": "/data", "source_name": "t", "source_is_directory": True},
             make_tar(("t", None), (name, b"x")),
         )
-    assert caught.value.code == "INVALID_ARGUMENT"
+    assert caught.value.kind == "INVALID_ARGUMENT"
 
 
 def test_directory_is_archived_completely(root: tuple[Path, int]) -> None:
@@ -154,8 +162,8 @@ def test_directory_is_archived_completely(root: tuple[Path, int]) -> None:
 def test_invalid_archive_is_reported(root: tuple[Path, int]) -> None:
     """Input that is not a tar archive is refused with a clear error."""
     _, descriptor = root
-    with pytest.raises(CopyFailedError, match="tar archive is malformed"):
-        copy_in(descriptor, {**JOB, "path": "/data"}, io.BytesIO(b"nonsense" * 200))
+    with pytest.raises(HelperError, match="tar archive is malformed"):
+        extract(descriptor, {**JOB, "path": "/data"}, io.BytesIO(b"nonsense" * 200))
 
 
 def test_names_of_copies() -> None:
@@ -188,9 +196,9 @@ def test_extended_attributes_are_copied(root: tuple[Path, int]) -> None:
         pytest.skip("this file system has no extended attributes")
     os.setxattr(directory / "data/a", "user.overlay.opaque", b"y")
     packed = io.BytesIO()
-    copy_out(descriptor, {"path": "/data", "follow_link": False}, packed)
+    copy_out(CopyOut(descriptor, "/data", follow_link=False), packed)
     packed.seek(0)
-    copy_in(descriptor, {**JOB, "path": "/copy", "source_name": "data", "source_is_directory": True}, packed)
+    extract(descriptor, {**JOB, "path": "/copy", "source_name": "data", "source_is_directory": True}, packed)
     for path in (directory / "copy", directory / "copy/a"):
         assert os.listxattr(path) == ["user.colour"]
         assert os.getxattr(path, "user.colour") == value
@@ -201,7 +209,7 @@ def test_extended_attributes_are_copied(root: tuple[Path, int]) -> None:
         info.pax_headers = {"SCHILY.xattr.trusted.overlay.opaque": "y", "SCHILY.xattr.user.overlay.opaque": "y"}
         tar.addfile(info)
     hostile.seek(0)
-    copy_in(descriptor, {**JOB, "path": "/data", "source_name": "f"}, hostile)
+    extract(descriptor, {**JOB, "path": "/data", "source_name": "f"}, hostile)
     assert os.listxattr(directory / "data/f") == []
 
 
@@ -211,7 +219,7 @@ def test_devices_are_skipped_and_parents_are_created(root: tuple[Path, int]) -> 
     directory, descriptor = root
     device = archives.entry("null", type=tarfile.CHRTYPE, devmajor=1, devminor=3)
     raw = archives.tar(device, archives.hardlink("alias", "null"), archives.entry("a/b/c", b"x"))
-    copy_in(descriptor, {**JOB, "path": "/data"}, io.BytesIO(raw))
+    extract(descriptor, {**JOB, "path": "/data"}, io.BytesIO(raw))
     assert sorted(path.name for path in (directory / "data").rglob("*")) == ["a", "b", "c"]
 
 
@@ -221,7 +229,7 @@ def test_link_into_proc_is_not_written(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(name)
     descriptor = os.open("/", os.O_PATH)
     try:
-        with pytest.raises(CopyFailedError, match="kernel"):
+        with pytest.raises(HelperError, match="kernel"):
             file_in(descriptor, str(tmp_path / "link"), name.read_bytes().strip())
     finally:
         os.close(descriptor)
@@ -232,13 +240,13 @@ def test_a_copy_stays_within_the_limit_of_the_layer(root: tuple[Path, int]) -> N
     directory, descriptor = root
     request = {**JOB, "path": "/data", "source_name": "", "layer": (str(directory), 1 << 20)}
     for _ in range(2):
-        copy_in(descriptor, request, make_tar(*[("large", bytes(600_000))] * 2))
+        extract(descriptor, request, make_tar(*[("large", bytes(600_000))] * 2))
     for entries in ([("other", bytes(600_000))], [(f"empty-{number}", b"") for number in range(200)]):
-        with pytest.raises(CopyFailedError, match="no space left in the container's writable layer"):
-            copy_in(descriptor, request, make_tar(*entries))
+        with pytest.raises(HelperError, match="no space left in the container's writable layer"):
+            extract(descriptor, request, make_tar(*entries))
         assert not LayerLimit(str(directory), 0, 1 << 20).violation()
-    with pytest.raises(CopyFailedError, match="no space left"):
-        copy_in(descriptor, {**request, "path": "/data/large", "source_name": "f"}, make_tar(("f", bytes(1 << 20))))
+    with pytest.raises(HelperError, match="no space left"):
+        extract(descriptor, {**request, "path": "/data/large", "source_name": "f"}, make_tar(("f", bytes(1 << 20))))
 
 
 def test_a_negative_size_makes_no_room_in_the_layer(root: tuple[Path, int]) -> None:
@@ -247,8 +255,8 @@ def test_a_negative_size_makes_no_room_in_the_layer(root: tuple[Path, int]) -> N
     pipe = tarfile.TarInfo("pipe")
     pipe.type, pipe.size = tarfile.FIFOTYPE, -(1 << 40)
     archive = io.BytesIO(pipe.tobuf(tarfile.GNU_FORMAT) + make_tar(("large", bytes(2 << 20))).getvalue())
-    with pytest.raises(CopyFailedError):
-        copy_in(descriptor, {**JOB, "path": "/data", "layer": (str(directory), 1 << 20)}, archive)
+    with pytest.raises(HelperError):
+        extract(descriptor, {**JOB, "path": "/data", "layer": (str(directory), 1 << 20)}, archive)
     assert not (directory / "data/large").exists()
 
 
@@ -258,8 +266,8 @@ def test_a_file_that_does_not_fit_leaves_the_old_one(root: tuple[Path, int], pat
     directory, descriptor = root
     (directory / "data/file").write_text("precious")
     request = {**JOB, "path": path, "source_name": "file", "layer": (str(directory), 1 << 20)}
-    with pytest.raises(CopyFailedError, match="no space left"):
-        copy_in(descriptor, request, make_tar(("file", bytes(2 << 20))))
+    with pytest.raises(HelperError, match="no space left"):
+        extract(descriptor, request, make_tar(("file", bytes(2 << 20))))
     assert (directory / "data/file").read_text() == "precious"
 
 
@@ -269,7 +277,7 @@ def test_a_tree_that_is_too_deep_is_not_cut_off_silently(
     """A copy, export or commit that would lack files fails."""
     monkeypatch.setattr("orch_agent.containers.copy_worker.MAX_DEPTH", 2)
     (root[0] / "data/a/b/c/d").mkdir(parents=True)
-    with pytest.raises(CopyFailedError, match="more than 2 directories deep"):
+    with pytest.raises(HelperError, match="more than 2 directories deep"):
         names_out(root[1], "/data")
 
 
@@ -277,6 +285,6 @@ def test_a_tree_that_is_too_deep_is_not_cut_off_silently(
 def test_nothing_is_copied_out_of_a_kernel_file_system(path: str) -> None:
     """The helper has the host's capabilities, so the kernel would tell it what it hides from the container."""
     descriptor = os.open("/", os.O_PATH)
-    with pytest.raises(CopyFailedError, match="kernel file system"):
-        copy_out(descriptor, {"path": path, "follow_link": False}, io.BytesIO())
+    with pytest.raises(HelperError, match="kernel file system"):
+        copy_out(CopyOut(descriptor, path, follow_link=False), io.BytesIO())
     os.close(descriptor)

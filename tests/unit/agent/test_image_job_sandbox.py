@@ -9,6 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from orch_agent.image_jobs.messages import BuildSettings, ImageJob, Load
+from orch_support.helper_protocol import (
+    encode,
+)
+
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="creates mount namespaces: needs root")
 
 #: A worker whose work is replaced by code that reads and writes the given paths, as a mistake would.
@@ -35,7 +40,7 @@ def careless_work(*_):
 settings, paths, modules = json.loads(sys.argv.pop(1))
 sys.path.append(modules)
 process._execute = process.build_session.serve = careless_work
-process._child(settings, socket.socket(fileno=0), is_overloaded=False)
+process._child(settings.encode(), socket.socket(fileno=0), is_overloaded=False)
 """
 
 
@@ -62,14 +67,11 @@ def test_worker_reaches_only_the_image_store(tmp_path: Path, kind: str) -> None:
         "/etc/shadow",
     ]
     paths = [str(path) for path in (stored, module, os.__file__, *private, *detours)]
-    settings = {"images": str(stored.parent), "runtime_socket": str(run / "runtime/runtime.sock"), "overlay_port": "1"}
-    settings |= dict.fromkeys(
-        ("allows_privileged", "allows_host_network", "callback_socket", "network_socket", "host_gateway"), ""
-    )
-    task = json.dumps([settings if kind == "build" else {}, paths, str(module.parent)])
+    settings = BuildSettings(str(stored.parent), str(run / "runtime/runtime.sock"), "", "", "", overlay_port=1)
+    task = json.dumps([encode(settings if kind == "build" else None).decode(), paths, str(module.parent)])
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        ours.sendall(json.dumps({"root": str(stored.parent)}).encode() + b"\n")
+        ours.sendall(encode(ImageJob(str(stored.parent), Load())))
         command = [sys.executable, "-P", "-c", CARELESS_WORKER, task, str(state), str(run)]
         result = subprocess.run(command, stdin=theirs, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stderr
@@ -89,7 +91,7 @@ def greedy_work(*_):
     return []
 
 process._execute = greedy_work
-process._child({}, socket.socket(fileno=0), is_overloaded=False)
+process._child(b"null", socket.socket(fileno=0), is_overloaded=False)
 """
 
 
@@ -97,7 +99,7 @@ def test_worker_cannot_take_the_memory_of_the_node(tmp_path: Path) -> None:
     """No quota holds a job's own process, so it has a limit, and the kernel kills it before a task or a daemon."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        ours.sendall(json.dumps({"root": str(tmp_path)}).encode() + b"\n")
+        ours.sendall(encode(ImageJob(str(tmp_path), Load())))
         command = [sys.executable, "-Pu", "-c", GREEDY_WORKER]
         result = subprocess.run(command, stdin=theirs, capture_output=True, text=True, timeout=60, check=True)
         assert "more than 2 GiB of memory" in ours.recv(1000).decode()

@@ -6,8 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.image_jobs.pool import ImageWorkers, run_job
+from orch_agent.errors import RelayFailed
+from orch_agent.image_jobs.messages import ImageJob
+from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls, PullFailed
+from orch_support.helper_protocol import (
+    Message,
+)
 from unit.images.archives import entry, tar
 from unit.images.registries import FaultyRegistry, image
 
@@ -21,20 +26,24 @@ async def _until_it_has_children(process: asyncio.subprocess.Process, *, expecte
 
 def test_one_process_serves_all_jobs(tmp_path: Path) -> None:
     """Jobs are forked from one process, which is restarted if it dies and exits when the pool is closed."""
-    request: dict[str, object] = {"work": "juggle", "root": str(tmp_path)}
+
+    class Juggle(Message, frozen=True):
+        """Work that no worker knows."""
+
+    async def juggle(workers: ImageWorkers) -> None:
+        async with workers.worker() as worker:
+            with pytest.raises(RelayFailed, match=r"does not support the request.*'Juggle'"):
+                await anext(worker.run(ImageJob(str(tmp_path), Juggle())))
 
     async def works() -> None:
         workers = ImageWorkers()
         for _ in range(2):
-            async with workers.worker() as worker:
-                [event] = [event async for event in run_job(worker, request)]
-                assert "does not support the image job 'juggle'" in str(event["error"])
+            await juggle(workers)
         first = workers._process
         assert first is not None
         first.kill()
         await first.wait()
-        async with workers.worker() as worker:
-            assert len([event async for event in run_job(worker, request)]) == 1
+        await juggle(workers)
         second = workers._process
         assert second is not None
         assert second is not first

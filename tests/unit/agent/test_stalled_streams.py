@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from orch_agent.client_stream import ClientStream
-from orch_agent.containers.copying import Copy
+from orch_agent.containers.copy_worker import CopyIn
+from orch_agent.containers.copying import receive_archive
 from orch_agent.containers.port_forward import forward_connection
 from orch_agent.errors import RelayFailed
 from orch_agent.task.connections import connect_inside
@@ -57,8 +58,8 @@ def test_a_copy_ends_when_its_client_sends_nothing(tmp_path: Path) -> None:
     """It holds up other copies, and the container's next start."""
 
     async def receive() -> None:
-        async with asyncio.timeout(10), Copy({"work": "in", "root": root, "path": "/"}) as copy:
-            await copy.receive_archive(ClientStream(Client()))
+        async with asyncio.timeout(10):
+            await receive_archive(CopyIn(root, "/"), ClientStream(Client()))
 
     root = os.open(tmp_path, os.O_PATH)
     with pytest.raises(RelayFailed, match="stalled"):

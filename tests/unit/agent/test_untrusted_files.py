@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from leases import leased
-from orch_agent.containers.copy_worker import copy_in, copy_out
+from orch_agent.containers.copy_worker import CopyIn, CopyOut, copy_in, copy_out
 from orch_agent.volumes import reading
 from orch_images.layers.merged import copy_from_image
 from orch_kernel import untrusted_files
@@ -47,13 +47,11 @@ def test_copies_name_a_leased_file(tmp_path: Path, root: int) -> None:
     for name in ("data", "volume"):
         (tmp_path / name).mkdir()
     (tmp_path / "data/file").write_text("content")
-    request = {"path": "/data/file", "source_name": "file"}
-    flags = dict.fromkeys(("follow_link", "source_is_directory", "keep_owners"), False)
     archive = io.BytesIO()
-    copy_out(root, {**request, **flags}, archive)
+    copy_out(CopyOut(root, "/data/file"), archive)
     copies: list[Callable[[], object]] = [
-        lambda: copy_out(root, {**request, **flags}, io.BytesIO()),
-        lambda: copy_in(root, {**request, **flags}, io.BytesIO(archive.getvalue())),
+        lambda: copy_out(CopyOut(root, "/data/file"), io.BytesIO()),
+        lambda: copy_in(CopyIn(root, "/data/file", "file"), io.BytesIO(archive.getvalue())),
         lambda: reading.pack(str(tmp_path), len, exact=False, on_data=lambda _: None),
         lambda: copy_from_image([str(tmp_path)], "/data", tmp_path / "volume"),
     ]

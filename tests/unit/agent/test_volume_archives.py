@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import io
-import json
 import os
 import resource
 import stat
@@ -18,11 +18,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.volumes import reading, unpacking
+from orch_agent.helper_process import start_helper
+from orch_agent.volumes import archive_helper, reading, unpacking
 from orch_agent.volumes.store import VolumeError, VolumeInUse, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace, unpack
 from orch_images.errors import ImageError
-from orch_kernel.interpreter import python_module
 
 NO_ID = 2**32 - 1
 RULES = ((1, 7, NO_ID), (2, 5, 4242), (4, 5, NO_ID), (16, 5, NO_ID), (32, 0, NO_ID))
@@ -225,13 +225,20 @@ def test_unlisted_directories_count_towards_the_space_check(tmp_path: Path, monk
 
 def test_the_helper_cannot_take_the_memory_of_tasks(tmp_path: Path) -> None:
     """Large attributes of nested directories, or hard links with long paths, make it grow."""
-    request = json.dumps({"work": "pack", "directory": str(tmp_path), "exact": False})
-    command = python_module("orch_agent.volumes.archive_helper", request)
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as helper:
-        assert helper.stderr is not None
-        assert b"report" in helper.stderr.readline()
-        assert resource.prlimit(helper.pid, resource.RLIMIT_DATA)[0] == 2 << 30
-        assert Path(f"/proc/{helper.pid}/oom_score_adj").read_text() == "1000\n"
+
+    def check(pid: int) -> None:
+        assert resource.prlimit(pid, resource.RLIMIT_DATA)[0] == 2 << 30
+        assert Path(f"/proc/{pid}/oom_score_adj").read_text() == "1000\n"
+
+    async def pack() -> None:
+        request = archive_helper.Pack(str(tmp_path), exact=False)
+        async with start_helper(archive_helper.__name__, request, name="it", kill_wait_s=10) as helper:
+            await helper.receive(archive_helper.Report)
+            check(helper.process.pid)
+            helper.send(archive_helper.Proceed())
+            await helper.receive(archive_helper.Report)
+
+    asyncio.run(pack())
 
 
 def test_memory_does_not_grow_with_the_number_of_files(tmp_path: Path) -> None:

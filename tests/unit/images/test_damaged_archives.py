@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from orch_agent.containers.copy_worker import CopyFailedError, copy_in
+from orch_agent.containers.copy_worker import CopyIn, copy_in
 from orch_builder.steps.copying import is_archive
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
@@ -21,6 +21,9 @@ from orch_images.layers.merged import MergedTree
 from orch_images.limits import UnpackLimits
 from orch_images.tar.compression import open_decompressed
 from orch_images.tar.reader import TarStream
+from orch_support.helper_protocol import (
+    HelperError,
+)
 from unit.images.archives import directory_entry, entry, tar
 
 CONTENT = random.Random(1).randbytes(400)
@@ -59,10 +62,9 @@ DAMAGED = {
 
 
 def copy_to_container(data: bytes, directory: Path) -> None:
-    request = {"path": "/", "source_name": "", "source_is_directory": False, "keep_owners": True}
     root = os.open(directory, os.O_PATH)
     try:
-        copy_in(root, request, io.BytesIO(data))
+        copy_in(CopyIn(root, "/", keep_owners=True), io.BytesIO(data))
     finally:
         os.close(root)
 
@@ -89,7 +91,7 @@ def add(data: bytes, directory: Path) -> None:
 def test_damage_is_an_error(read: Callable[[bytes, Path], None], damage: str, tmp_path: Path) -> None:
     """Each reader accepts the whole archive and refuses the damaged one."""
     read(WHOLE, tmp_path)
-    with pytest.raises((ArchiveRefused, CopyFailedError, CliError)):
+    with pytest.raises((ArchiveRefused, HelperError, CliError)):
         read(DAMAGED[damage], tmp_path)
 
 
@@ -124,5 +126,5 @@ def test_two_bytes_do_not_make_a_damaged_archive(tmp_path: Path) -> None:
 
 def test_no_input_is_not_an_archive(tmp_path: Path) -> None:
     """A pipeline whose first command has failed does not report a successful copy."""
-    with pytest.raises(CopyFailedError, match="empty"):
+    with pytest.raises(HelperError, match="empty"):
         copy_to_container(b"", tmp_path)

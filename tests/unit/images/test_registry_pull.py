@@ -19,6 +19,7 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from orch_agent.image_jobs.messages import ImageJob, Pull
 from orch_images import manifests
 from orch_images.errors import ArchiveRefused, DigestMismatch, DiskFull, ImageError, ImageNotFound
 from orch_images.registry import download, pace
@@ -26,6 +27,7 @@ from orch_images.registry.errors import NotInRegistry, RegistryDenied, RegistryE
 from orch_images.registry.pull import exposed_ports, pull, resolve
 from orch_images.registry.settings import RegistrySettings, Settings
 from orch_images.store import ImageStore
+from orch_support import helper_protocol
 from unit.images.archives import OCI_INDEX, config_of, digest, directory_entry, entry, tar
 from unit.images.registries import (
     DOCKER_MANIFEST,
@@ -395,9 +397,8 @@ def test_killed_pull_resumes(tmp_path: Path, faulty: FaultyRegistry, stop: signa
         ours, theirs = socket.socketpair()
         with subprocess.Popen(command, stdin=theirs) as worker, ours, ours.makefile("rb") as events:
             theirs.close()
-            request = {"work": "pull", "root": str(store.root), "reference": name, "login": {}}
-            ours.sendall(json.dumps(request).encode() + b"\n")
-            assert b"progress" in events.readline()  # the pull has started
+            ours.sendall(helper_protocol.encode(ImageJob(str(store.root), Pull(name))))
+            assert b"Progress" in events.readline()  # the pull has started
             time.sleep(rng.uniform(0, 0.15))
             worker.send_signal(stop)
             events.read()

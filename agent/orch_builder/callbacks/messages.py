@@ -1,0 +1,33 @@
+"""The calls of a build to its daemon, as messages of `orch_support.helper_protocol`. Each has its own connection."""
+
+from orch_images.registry.credentials import Login
+from orch_support.helper_protocol import Message
+
+
+class FindLogin(Message, frozen=True):
+    """Asks for the cluster's credentials for an image."""
+
+    image: str
+
+
+class BuildRefused(Message, frozen=True):
+    """Tells the audit log that a local user's build was refused."""
+
+    uid: str
+
+
+class ImageEvent(Message, frozen=True):
+    """An event of the image store. The other image jobs send it too."""
+
+    action: str
+    subject: str
+    attributes: dict[str, str]
+
+
+Callback = FindLogin | BuildRefused | ImageEvent
+
+
+class Answer(Message, frozen=True):
+    """The daemon's answer to every call."""
+
+    login: Login | None = None
