@@ -1,7 +1,6 @@
 """Reads a volume's directory: measures it, packs it as a tar archive, or computes its fingerprint.
 
-Tasks may change the directory meanwhile, so it is walked by descriptor and no link is followed. Memory grows only with
-the number of files that have several names.
+Tasks may change the directory meanwhile. Memory grows only with the number of files that have several names.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-import stat
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -20,6 +18,7 @@ from typing import Final
 from orch_agent.volumes.store import VolumeError
 from orch_images.tar.reader import TarEntry, TarEntryKind
 from orch_images.tar.sparse import Extent
+from orch_images.tar.tree import TreeFile, as_hard_link, live_content, read_padded, walk
 from orch_images.tar.writer import END_OF_ARCHIVE, encode_header, padding
 from orch_kernel.mounts import RESOLVE_NO_SYMLINKS
 from orch_kernel.untrusted_files import open_confined
@@ -32,14 +31,6 @@ _MAX_EXTENTS: Final = 100_000
 _OPEN_DIRECTORY: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_DIRECTORY | os.O_CLOEXEC
 _PORTABLE_XATTRS: Final = ("user.", "security.capability", "system.posix_acl_")
 _PRIVILEGED_XATTRS: Final = ("trusted.", "security.NTACL")
-_KINDS: Final = {
-    stat.S_IFREG: TarEntryKind.FILE,
-    stat.S_IFDIR: TarEntryKind.DIRECTORY,
-    stat.S_IFLNK: TarEntryKind.SYMLINK,
-    stat.S_IFIFO: TarEntryKind.FIFO,
-    stat.S_IFCHR: TarEntryKind.CHARACTER_DEVICE,
-    stat.S_IFBLK: TarEntryKind.BLOCK_DEVICE,
-}
 
 
 def keeps_xattr(name: str, *, exact: bool) -> bool:
@@ -55,62 +46,45 @@ def is_device(entry: TarEntry) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Found:
+    file: TreeFile
     entry: TarEntry
-    status: os.stat_result
-    #: Open until the walk continues; -1 unless it is a file or a directory.
+    #: Open for reading until the walk continues; -1 unless it is a regular file or a directory.
     descriptor: int = -1
 
-    @property
-    def has_other_names(self) -> bool:
-        return self.status.st_nlink > 1 and self.entry.kind is not TarEntryKind.DIRECTORY
 
-
-def _walk(parent: int | None, name: str, path: str = ".", depth: int = 0) -> Iterator[_Found]:
-    """Yields an entry and everything below it, parents first. Sockets hold no data and are left out."""
-    if depth > defaults.VOLUME_DEPTH:
-        raise VolumeError(f"{path[:200]}... is more than {defaults.VOLUME_DEPTH} directories deep; move it further up")
+def _opened_files(directory: str) -> Iterator[_Found]:
+    """Yields a directory and everything below it, with attributes and holes."""
+    top = os.open(directory, _OPEN_DIRECTORY)
     try:
-        status = os.stat(name, dir_fd=parent, follow_symlinks=False)
-        target = os.readlink(name, dir_fd=parent) if stat.S_ISLNK(status.st_mode) else ""
-        descriptor = -1
-        if parent is None or stat.S_ISDIR(status.st_mode):
-            descriptor = os.open(name, _OPEN_DIRECTORY, dir_fd=parent)
-        elif stat.S_ISREG(status.st_mode):
-            descriptor = open_confined(parent, name, resolve=RESOLVE_NO_SYMLINKS)
+        for file in walk(top, ".", is_sorted=False, is_live=True):
+            if file.depth > defaults.VOLUME_DEPTH:
+                why = f"{file.name[:200]}... is more than {defaults.VOLUME_DEPTH} directories deep"
+                raise VolumeError(f"{why}; move it further up")
+            if file.kind in (TarEntryKind.FILE, TarEntryKind.DIRECTORY):
+                yield from _opened(file)
+            else:
+                yield _Found(file, file.entry())
+    finally:
+        os.close(top)
+
+
+def _opened(file: TreeFile) -> Iterator[_Found]:
+    """Yields a regular file or a directory while it is open, or nothing if it has been removed."""
+    is_regular = file.kind is TarEntryKind.FILE
+    try:
+        if is_regular:
+            descriptor = open_confined(file.parent, file.leaf, resolve=RESOLVE_NO_SYMLINKS)
+        else:
+            descriptor = file.open_directory()
     except FileNotFoundError:
-        if parent is None:
-            raise
-        return  # removed since the listing
-    if descriptor < 0:
-        if not stat.S_ISSOCK(status.st_mode):
-            yield _Found(_entry(path, status, target=target), status)
         return
     try:
-        status = os.fstat(descriptor)
-        yield _Found(_entry(path, status, descriptor), status, descriptor)
-        if stat.S_ISDIR(status.st_mode):
-            with os.scandir(descriptor) as children:
-                for child in children:
-                    yield from _walk(descriptor, child.name, f"{path}/{child.name}", depth + 1)
+        # The helper has no /proc, so it has looked the name up again. That may have been given to another file.
+        file.status = os.fstat(descriptor)
+        extents = _extents(descriptor, file.status) if is_regular else ()
+        yield _Found(file, replace(file.entry(), xattrs=_xattrs(descriptor), extents=extents), descriptor)
     finally:
         os.close(descriptor)
-
-
-def _entry(path: str, status: os.stat_result, descriptor: int = -1, target: str = "") -> TarEntry:
-    is_file = stat.S_ISREG(status.st_mode)
-    return TarEntry(
-        name=path,
-        kind=_KINDS[stat.S_IFMT(status.st_mode)],
-        mode=stat.S_IMODE(status.st_mode),
-        uid=status.st_uid,
-        gid=status.st_gid,
-        size=status.st_size if is_file else 0,
-        mtime_ns=status.st_mtime_ns,
-        target=target,
-        device=(os.major(status.st_rdev), os.minor(status.st_rdev)),
-        xattrs=_xattrs(descriptor) if descriptor >= 0 else {},
-        extents=_extents(descriptor, status) if is_file else (),
-    )
 
 
 def _xattrs(descriptor: int) -> dict[str, bytes]:
@@ -178,42 +152,31 @@ def pack(directory: str, write: Callable[[bytes], object], *, exact: bool, on_da
     """
     first_names: dict[int, tuple[str, int]] = {}
     problems: Counter[str] = Counter()
-    for found in _walk(None, directory):
-        entry, status = found.entry, found.status
+    for found in _opened_files(directory):
+        entry, status = found.entry, found.file.status
         if is_device(entry) and not exact:
             problems["device nodes left out"] += 1
             continue
-        if found.has_other_names:
+        if found.file.has_other_names:
             # A new file can reuse the inode number of a removed one, but not its change time.
             first, changed_ns = first_names.setdefault(status.st_ino, (entry.name, status.st_ctime_ns))
             if first != entry.name and changed_ns == status.st_ctime_ns:
-                link = replace(entry, kind=TarEntryKind.HARD_LINK, target=first, size=0, extents=(), xattrs={})
-                write(encode_header(link))
+                write(encode_header(as_hard_link(replace(entry, xattrs={}), first)))
                 continue
         kept = {name: value for name, value in entry.xattrs.items() if keeps_xattr(name, exact=exact)}
         if len(kept) < len(entry.xattrs):
             problems["files whose trusted.* or security.NTACL attributes were left out"] += 1
             entry = replace(entry, xattrs=kept)
         write(encode_header(entry))
-        for extent in entry.extents:
-            for offset in range(extent.offset, end := extent.offset + extent.size, _CHUNK_BYTES):
-                size = min(_CHUNK_BYTES, end - offset)
-                write(_read(found.descriptor, size, offset))
-                on_data(size)
+        for data in live_content(found.descriptor, entry, _CHUNK_BYTES):
+            write(data)
+            on_data(len(data))
         if entry.extents:
             write(padding(sum(extent.size for extent in entry.extents)))
             if os.fstat(found.descriptor).st_mtime_ns != entry.mtime_ns:
                 problems["files that changed while they were read"] += 1
     write(END_OF_ARCHIVE)
     return [f"{problem}: {count}" for problem, count in problems.items()]
-
-
-def _read(descriptor: int, size: int, offset: int) -> bytes:
-    """Reads exactly `size` bytes. A file that has shrunk is filled up with zeros, as its header is already written."""
-    data = os.pread(descriptor, size, offset)
-    while len(data) < size and (more := os.pread(descriptor, size - len(data), offset + len(data))):
-        data += more
-    return data.ljust(size, b"\0")
 
 
 def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bool = False) -> str:
@@ -229,16 +192,16 @@ def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bo
     """
     total = 0
     linked: dict[int, bytes] = {}
-    for found in _walk(None, directory):
+    for found in _opened_files(directory):
         entry = found.entry
-        if (content := linked.get(found.status.st_ino)) is not None:
+        if (content := linked.get(found.file.status.st_ino)) is not None:
             total += 1  # tells hard links from copies
         else:
             if from_disk and entry.extents:
                 os.posix_fadvise(found.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             content = _content_checksum(found, on_data)
-            if found.has_other_names:
-                linked[found.status.st_ino] = content
+            if found.file.has_other_names:
+                linked[found.file.status.st_ino] = content
         facts = (entry.name, entry.kind.value, entry.mode, entry.uid, entry.gid, entry.size, entry.mtime_ns)
         text = ascii((*facts, entry.target, entry.device, entry.xattrs, content))
         total += int.from_bytes(hashlib.sha256(text.encode()).digest())
@@ -251,7 +214,7 @@ def _content_checksum(found: _Found, on_data: Callable[[int], None]) -> bytes:
     for extent in found.entry.extents:
         start = max(end, extent.offset - extent.offset % _CHUNK_BYTES)
         for offset in range(start, extent.offset + extent.size, _CHUNK_BYTES):
-            data = _read(found.descriptor, min(_CHUNK_BYTES, found.entry.size - offset), offset)
+            data = read_padded(found.descriptor, min(_CHUNK_BYTES, found.entry.size - offset), offset)
             if not _ZEROS.startswith(data):
                 digest.update(b"%d:%d," % (offset, zlib.crc32(data)))
             end = offset + _CHUNK_BYTES

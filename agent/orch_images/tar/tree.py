@@ -1,0 +1,155 @@
+"""Walks a directory tree and describes its files as tar entries, for layers, volumes and copies out of a container.
+
+A container can change the tree meanwhile. It may replace a directory with a link to the node's files, or a file with a
+FIFO that blocks whoever opens it. The walk therefore resolves no paths. It looks each name up once in its parent's
+descriptor, with O_PATH and without following a link, and then asks only the new descriptor. It needs no /proc.
+
+Each kind of archive has its own rules for attributes, hard links and holes, and opens the files that it reads.
+"""
+
+import os
+import stat
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, replace
+
+from orch_images.tar.reader import TarEntry, TarEntryKind
+from orch_images.tar.sparse import Extent
+
+_HANDLE = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+_KINDS = {
+    stat.S_IFREG: TarEntryKind.FILE,
+    stat.S_IFDIR: TarEntryKind.DIRECTORY,
+    stat.S_IFLNK: TarEntryKind.SYMLINK,
+    stat.S_IFIFO: TarEntryKind.FIFO,
+    stat.S_IFCHR: TarEntryKind.CHARACTER_DEVICE,
+    stat.S_IFBLK: TarEntryKind.BLOCK_DEVICE,
+}
+
+
+@dataclass(slots=True)
+class TreeFile:
+    """A file of any kind that the walk has reached. Its descriptors are open until the walk continues."""
+
+    #: Its name in the archive.
+    name: str
+    status: os.stat_result
+    #: An O_PATH descriptor of the file.
+    handle: int
+    #: A descriptor of its directory, and its name there. The top of the walk has neither.
+    parent: int = -1
+    leaf: str = ""
+    depth: int = 0
+
+    @property
+    def kind(self) -> TarEntryKind:
+        """The kind of its entry."""
+        return _KINDS[stat.S_IFMT(self.status.st_mode)]
+
+    @property
+    def has_other_names(self) -> bool:
+        """Whether there are hard links to it."""
+        return self.status.st_nlink > 1 and self.kind is not TarEntryKind.DIRECTORY
+
+    def entry(self) -> TarEntry:
+        """Returns its entry, without extended attributes and without holes."""
+        status = self.status
+        kind = self.kind
+        is_file = kind is TarEntryKind.FILE
+        return TarEntry(
+            self.name,
+            kind,
+            mode=stat.S_IMODE(status.st_mode),
+            uid=status.st_uid,
+            gid=status.st_gid,
+            size=status.st_size if is_file else 0,
+            mtime_ns=status.st_mtime_ns,
+            target=os.readlink("", dir_fd=self.handle) if kind is TarEntryKind.SYMLINK else "",
+            device=(os.major(status.st_rdev), os.minor(status.st_rdev)),
+            extents=(Extent(0, status.st_size),) if is_file else (),
+        )
+
+    def open_directory(self) -> int:
+        """Returns a new descriptor through which this directory can be read."""
+        return os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self.handle)
+
+
+def walk(
+    top: int, name: str, *, is_sorted: bool, is_live: bool, enters: Callable[[TreeFile], bool] = lambda _directory: True
+) -> Iterator[TreeFile]:
+    """Yields a file and everything below it, parents first. Sockets are left out, because tar has no entry for them.
+
+    Args:
+        top: a descriptor of the file. The caller closes it.
+        name: its name in the archive. If that is empty, only its content is yielded.
+        is_sorted: whether to sort each directory by name, which keeps its listing in memory.
+        is_live: whether a file may vanish after it has been listed. Otherwise that is an error.
+        enters: decides whether a directory's content is wanted.
+
+    Raises:
+        OSError: something cannot be read.
+    """
+    # One generator for each directory from the top to the current file. A layer can be deeper than Python's stack.
+    levels: list[Generator[TreeFile]] = []
+    file: TreeFile | None = TreeFile(name, os.fstat(top), top)
+    try:
+        while True:
+            if file is None:
+                levels.pop()
+            elif not stat.S_ISSOCK(file.status.st_mode):
+                if file.name:
+                    yield file
+                if stat.S_ISDIR(file.status.st_mode) and enters(file):
+                    levels.append(_children(file, is_sorted=is_sorted, is_live=is_live))
+            if not levels:
+                return
+            file = next(levels[-1], None)
+    finally:
+        for level in levels:
+            level.close()
+
+
+def _children(directory: TreeFile, *, is_sorted: bool, is_live: bool) -> Generator[TreeFile]:
+    readable = directory.open_directory()
+    try:
+        listing = os.scandir(readable)  # It makes its own copy of the descriptor.
+    finally:
+        os.close(readable)
+    prefix = f"{directory.name}/" if directory.name else ""
+    with listing:
+        listed = (child.name for child in listing)
+        leaves = sorted(listed) if is_sorted else listed
+        for leaf in leaves:
+            try:
+                handle = os.open(leaf, _HANDLE, dir_fd=directory.handle)
+            except FileNotFoundError:
+                if is_live:
+                    continue
+                raise
+            try:
+                yield TreeFile(prefix + leaf, os.fstat(handle), handle, directory.handle, leaf, directory.depth + 1)
+            finally:
+                os.close(handle)
+
+
+def as_hard_link(entry: TarEntry, first_name: str) -> TarEntry:
+    """Returns the entry for a file whose content the archive already has under another name."""
+    return replace(entry, kind=TarEntryKind.HARD_LINK, target=first_name, size=0, extents=())
+
+
+def live_content(descriptor: int, entry: TarEntry, chunk_bytes: int) -> Iterator[bytes]:
+    """Yields exactly as much of a file as its entry has announced, even if it grows or shrinks meanwhile."""
+    for extent in entry.extents:
+        end = extent.offset + extent.size
+        for offset in range(extent.offset, end, chunk_bytes):
+            yield read_padded(descriptor, min(chunk_bytes, end - offset), offset)
+
+
+def read_padded(descriptor: int, size: int, offset: int) -> bytes:
+    """Reads `size` bytes of a file, with zeros for what lies beyond its end."""
+    data = b""
+    while len(data) < size:
+        more = os.pread(descriptor, size - len(data), offset + len(data))
+        if not more:
+            break
+        data += more
+    return data.ljust(size, b"\0")
