@@ -3,7 +3,7 @@
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_builder.inputs import archives
 from orch_builder.inputs.contexts import BuildContext, BuildContextStore, context_key
-from orch_builder.inputs.request import BuildRequestReader, ContextListing
+from orch_builder.inputs.request import BuildRequest, ContextListing, read_request
 from orch_builder.inputs.ssh_agents import SshAgents
 from orch_images.errors import NotPermitted
 from orch_images.registry.pull import name_to_pull, pull
@@ -56,33 +56,34 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
         BuildError, ImageError: the build failed.
         SessionBroken: the client disconnected or violated the protocol.
     """
-    request = BuildRequestReader(session.expect(protocol.REQUEST))
+    request = read_request(session.expect(protocol.REQUEST))
     store = ImageStore(environment.images, sweep=False, scope=environment.scope)
     store.on_event = partial(report_event, environment.callback_socket)
     contexts = BuildContextStore.for_store(environment.images)
     client = _Client(session)
-    agents = SshAgents(request.strings("ssh"), client.send)
+    agents = SshAgents(request.ssh, client.send)
     with contextlib.ExitStack() as exit_stack:
         if environment.network:
             exit_stack.callback(environment.network.close)
-        dockerfile, is_classic = request.text("dockerfile"), request.flag("classic")
-        build_contexts = {
-            name: _receive(session, name, _scoped(request.listing(name), environment.scope), contexts, exit_stack)
-            for name in (() if is_classic else ("", *request.table("folders")))
-        }
-        if is_classic:
+        dockerfile = request.dockerfile
+        build_contexts: dict[str, BuildContext] = {}
+        if request.classic:
             directory = exit_stack.enter_context(contexts.opened("")).directory
             session.send_json(protocol.NEED, ["", []])
             archives.save_upload(_file_content(session), directory)
+        else:
+            for name, listing in {"": request.context, **request.folders}.items():
+                scoped = _scoped(listing, environment.scope)
+                build_contexts[name] = _receive(session, name, scoped, contexts, exit_stack)
         session.set_timeout(None)
         finished = threading.Event()
         watcher = threading.Thread(
             target=_watch_client, args=(session, agents, finished, cancel), name="client", daemon=True
         )
         watcher.start()
-        if is_classic:
+        if request.classic:
             build_contexts[""], dockerfile = archives.open_context(
-                directory, request.text("url"), request.text("file"), _run_settings(request, environment)
+                directory, request.url, request.file, _run_settings(request, environment)
             )
         inputs = _ClientInputs(dockerfile, build_contexts, agents, secrets_dir)
         image = _build(client, request, environment, store, inputs)
@@ -95,7 +96,9 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
 
 def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
     """Adds the scope to the client-supplied owner, so that a team cannot access other owners' contexts."""
-    return replace(listing, owner=f"\0{scope.team}\0{listing.owner}") if scope.team and listing.owner else listing
+    if not scope.team or not listing.owner:
+        return listing
+    return ContextListing(f"\0{scope.team}\0{listing.owner}", listing.directory, listing.entries)
 
 
 class _Client:
@@ -127,13 +130,13 @@ class _ClientInputs:
 
 def _build(
     client: _Client,
-    request: BuildRequestReader,
+    request: BuildRequest,
     environment: BuildEnvironment,
     store: ImageStore,
     inputs: _ClientInputs,
 ) -> str:
     def progress(event: BuildEvent) -> None:
-        if request.flag("progress"):
+        if request.progress:
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
     def fetch(name: str, platform: str) -> str:
@@ -153,30 +156,30 @@ def _build(
     image = builder.build(
         inputs.build_contexts[""],
         inputs.dockerfile,
-        file=request.text("file") or "Dockerfile",
-        tags=request.strings("names"),
-        build_args=request.pairs("build_args"),
-        labels=request.pairs("labels"),
-        target=request.text("target") or None,
-        platform=request.text("platform"),
+        file=request.file or "Dockerfile",
+        tags=request.names,
+        build_args=request.build_args,
+        labels=request.labels,
+        target=request.target or None,
+        platform=request.platform,
         run=_run_settings(request, environment),
         named={
-            **request.pairs("images"),
+            **request.images,
             **{name: directory for name, directory in inputs.build_contexts.items() if name},
         },
-        secrets=request.secrets(),
+        secrets=request.secrets,
         agents=inputs.agents,
-        no_cache=request.flag("no_cache"),
-        no_cache_stages=request.strings("no_cache_stages"),
-        cache_from=request.strings("cache_from"),
-        pull=request.flag("pull"),
-        classic=request.flag("classic"),
+        no_cache=request.no_cache,
+        no_cache_stages=request.no_cache_stages,
+        cache_from=request.cache_from,
+        pull=request.pull,
+        classic=request.classic,
         progress=progress,
     )
     return image.id
 
 
-def _run_settings(request: BuildRequestReader, environment: BuildEnvironment) -> RunSettings:
+def _run_settings(request: BuildRequest, environment: BuildEnvironment) -> RunSettings:
     settings = request.run_settings(
         is_privileged_allowed=environment.allows_privileged and not environment.scope.team,
         is_host_network_allowed=environment.allows_host_network and not environment.scope.team,

@@ -5,7 +5,6 @@ unless `nocopy` is set. The layout on disk is `NAME/_data` and `NAME/volume.json
 """
 
 import contextlib
-import json
 import os
 import re
 import secrets
@@ -13,6 +12,8 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+import msgspec
 
 from orch_images import files
 from orch_images.layers.merged import PathProblem, copy_from_image
@@ -66,6 +67,13 @@ class Volume:
     created: str
     #: Describes the damage to `volume.json`. Empty if it is intact.
     damage: str = ""
+
+
+class _Metadata(msgspec.Struct):
+    """The content of `volume.json`."""
+
+    labels: dict[str, str]
+    created: str
 
 
 class VolumeStore:
@@ -334,14 +342,9 @@ class VolumeStore:
 
     def _read(self, name: str, directory: Path) -> Volume:
         try:
-            raw = json.loads((directory / _METADATA_FILE).read_bytes())
-            return Volume(
-                name,
-                str(directory / _DATA),
-                {key: str(value) for key, value in raw["labels"].items()},
-                str(raw["created"]),
-            )
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+            metadata = msgspec.json.decode((directory / _METADATA_FILE).read_bytes(), type=_Metadata)
+            return Volume(name, str(directory / _DATA), metadata.labels, metadata.created)
+        except (OSError, UnicodeError, msgspec.DecodeError):
             if not directory.is_dir():
                 raise VolumeNotFound(f"no volume {name!r} on this node; list volumes with orch volume ls") from None
         effect = "the volume keeps its data but has no labels until the next task mounts it"
@@ -385,5 +388,5 @@ def _refuse_mounts(directory: Path) -> None:
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:
-    description = {"labels": dict(labels), "created": timestamp()}
-    write_file(directory / _METADATA_FILE, json.dumps(description).encode(), durable=durable)
+    metadata = _Metadata(dict(labels), timestamp())
+    write_file(directory / _METADATA_FILE, msgspec.json.encode(metadata), durable=durable)

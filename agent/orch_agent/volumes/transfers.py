@@ -41,7 +41,9 @@ async def _next_report(helper: HelperProcess, client: ClientStream) -> calls.Vol
             return calls.VolumeReport(
                 size_bytes=message.size_bytes, warnings=message.warnings, fingerprint=message.fingerprint
             )
-        transfer = calls.ImageTransfer(phase=message.phase, done_bytes=message.done_bytes)
+        transfer = calls.ImageTransfer(
+            phase=calls.ImageTransfer.Phase.Value(message.phase), done_bytes=message.done_bytes
+        )
         await client.send(calls.RelayOutput(image_transfer=transfer))
 
 

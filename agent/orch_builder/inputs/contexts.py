@@ -15,10 +15,12 @@ import os
 import re
 import secrets
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Annotated, Any, Self
+
+import msgspec
 
 from orch_builder.errors import BuildError
 from orch_images import files
@@ -35,12 +37,48 @@ TOO_LARGE = f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 _LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
 _PATH_CHARACTERS_MAX = 4096
-_TIME_NS_MAX = 1 << 63
 _MODE_MAX = 0o177777
+_Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
-#: Path, mode and mtime in nanoseconds. A link adds its target. A file adds its size, ctime in nanoseconds and inode. A
-#: ctime of 0 means that the file is too new for a later change to be detected.
-Entry = Sequence[Any]
+
+class _Entry(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A row of a client's listing. Its mode tells which fields follow."""
+
+    path: Annotated[str, msgspec.Meta(max_length=_PATH_CHARACTERS_MAX)]
+    mode: int
+    mtime_ns: _Number
+
+
+class _Directory(_Entry):
+    pass
+
+
+class _Link(_Entry):
+    target: str
+
+
+class _File(_Entry):
+    size_bytes: _Number
+    #: 0 if the file is too new for a later change to be detected. Such a file is always uploaded.
+    ctime_ns: _Number
+    inode: _Number
+
+
+_ENTRY_TYPES: dict[int, type[_Entry]] = {stat.S_IFDIR: _Directory, stat.S_IFLNK: _Link, stat.S_IFREG: _File}
+
+
+class _Index(msgspec.Struct):
+    """The content of `index.json`."""
+
+    boot: str
+    #: The rows of the listing. They were checked before they were stored.
+    entries: list[Any]
+    digests: dict[str, str]
+
+    def typed_entries(self) -> list[_Entry]:
+        return [_ENTRY_TYPES[stat.S_IFMT(mode)](path, mode, *rest) for path, mode, *rest in self.entries]
+
+
 #: Yields the content of the entry at an index. It is called once per requested entry, in order.
 Receive = Callable[[int], Iterator[bytes]]
 
@@ -131,9 +169,9 @@ class ReceivedContext:
         """Wraps `directory`. The caller must hold its lock."""
         self.directory = directory
         self._tree = directory / _TREE
-        self._old: dict[str, Entry] = {}
+        self._old: dict[str, _Entry] = {}
         self._digests: dict[str, str] = {}
-        self._entries: list[Entry] = []
+        self._entries: list[_Entry] = []
         self._changed = True
 
     def compare(self, entries: object) -> list[int]:
@@ -143,18 +181,15 @@ class ReceivedContext:
             BuildError: the listing is malformed or too large.
         """
         known = self._read_index()
-        if known and known["entries"] == entries:
-            self._digests, self._entries, self._changed = known["digests"], known["entries"], False
-            return [position for position, entry in enumerate(self._entries) if len(entry) == 6 and not entry[4]]
-        self._entries = _validate_listing(entries)
         if known:
-            self._digests = known["digests"]
-            self._old = {entry[0]: entry for entry in known["entries"]}
-        return [
-            position
-            for position, entry in enumerate(self._entries)
-            if len(entry) == 6 and (not entry[4] or self._old.get(entry[0]) != entry)
-        ]
+            self._digests = known.digests
+            self._old = {entry.path: entry for entry in known.typed_entries()}
+            self._changed = known.entries != entries
+        self._entries = _validate_listing(entries) if self._changed else list(self._old.values())
+        return [position for position, entry in enumerate(self._entries) if self._needs_upload(entry)]
+
+    def _needs_upload(self, entry: _Entry) -> bool:
+        return isinstance(entry, _File) and (not entry.ctime_ns or self._old.get(entry.path) != entry)
 
     def receive(self, needed: Sequence[int], content: Receive, label: str) -> BuildContext:
         """Updates the tree to match the listing.
@@ -177,7 +212,7 @@ class ReceivedContext:
                 remaining_bytes = CONTEXT_BYTES_MAX
                 for position in needed:
                     entry = self._entries[position]
-                    self._digests[entry[0]], size = _write(root, entry, content(position), remaining_bytes)
+                    self._digests[entry.path], size = _write(root, entry, content(position), remaining_bytes)
                     remaining_bytes -= size
                 self._set_directory_metadata(root)
             self._write_index()
@@ -185,42 +220,42 @@ class ReceivedContext:
 
     def _reshape(self, root: SafeRoot) -> None:
         """Removes entries that were deleted or changed type, and creates directories and links."""
-        now = {entry[0]: entry for entry in self._entries}
+        now = {entry.path: entry for entry in self._entries}
         for path, entry in reversed(self._old.items()):
-            present = now.get(path)
-            if present is None or stat.S_IFMT(present[1]) != stat.S_IFMT(entry[1]):
+            if type(now.get(path)) is not type(entry):
                 self._digests.pop(path, None)
                 parent, name = root.parent(path)
-                (os.rmdir if stat.S_ISDIR(entry[1]) else os.unlink)(name, dir_fd=parent)
+                remove = os.rmdir if isinstance(entry, _Directory) else os.unlink
+                remove(name, dir_fd=parent)
                 root.forget(_parts(path))
         for entry in self._entries:
-            if stat.S_ISDIR(entry[1]):
-                os.fchmod(root.directory(_parts(entry[0]), create=True), stat.S_IMODE(entry[1]) | 0o700)
-            elif len(entry) == 4 and self._old.get(entry[0]) != entry:
-                parent, name = root.clear(entry[0])
-                os.symlink(entry[3], name, dir_fd=parent)
-                os.utime(name, ns=(entry[2], entry[2]), dir_fd=parent, follow_symlinks=False)
+            if isinstance(entry, _Directory):
+                os.fchmod(root.directory(_parts(entry.path), create=True), stat.S_IMODE(entry.mode) | 0o700)
+            elif isinstance(entry, _Link) and self._old.get(entry.path) != entry:
+                parent, name = root.clear(entry.path)
+                os.symlink(entry.target, name, dir_fd=parent)
+                os.utime(name, ns=(entry.mtime_ns, entry.mtime_ns), dir_fd=parent, follow_symlinks=False)
 
     def _set_directory_metadata(self, root: SafeRoot) -> None:
         for entry in reversed(self._entries):
-            if len(entry) == 3:
-                _set_metadata(root.directory(_parts(entry[0]), create=False), entry)
+            if isinstance(entry, _Directory):
+                _set_metadata(root.directory(_parts(entry.path), create=False), entry)
 
-    def _read_index(self) -> dict[str, Any] | None:
+    def _read_index(self) -> _Index | None:
         try:
-            index = json.loads((self.directory / _INDEX).read_bytes())
-        except (FileNotFoundError, ValueError):
+            # msgspec's own codec refuses the surrogates in a path that is not UTF-8.
+            index = msgspec.convert(json.loads((self.directory / _INDEX).read_bytes()), _Index)
+        except (FileNotFoundError, ValueError, msgspec.ValidationError):
             return None
-        return index if isinstance(index, dict) and index.get("boot") == _boot_id() else None
+        return index if index.boot == _boot_id() else None
 
     def _write_index(self) -> None:
-        size = sum(entry[3] for entry in self._entries if len(entry) == 6)
-        (self.directory / _SIZE).write_text(str(size))
-        index = {"boot": _boot_id(), "entries": self._entries, "digests": self._digests}
+        (self.directory / _SIZE).write_text(str(_total_bytes(self._entries)))
+        index = msgspec.to_builtins(_Index(_boot_id(), self._entries, self._digests))
         write_file(self.directory / _INDEX, json.dumps(index).encode(), durable=False)
 
 
-def _validate_listing(entries: object) -> list[Entry]:
+def _validate_listing(entries: object) -> list[_Entry]:
     """Validates a listing: directories must precede their content, and no path may leave the context.
 
     Paths are rewritten in the spelling that they have on disk, so that equal bytes are equal strings.
@@ -231,58 +266,55 @@ def _validate_listing(entries: object) -> list[Entry]:
     if not isinstance(entries, list) or len(entries) > ENTRIES_MAX:
         raise BuildError(f"the build context listing must be a list of at most {ENTRIES_MAX} entries")
     directories = {""}
-    seen = set(directories)
-    total = 0
-    for entry in entries:
-        if not _is_entry(entry):
-            raise BuildError(f"the build context listing has an invalid entry: {str(entry)[:200]}")
-        path = entry[0] = name_on_disk(entry[0])
-        mode = entry[1]
+    checked: dict[str, _Entry] = {}
+    for row in entries:
+        entry = _parse_entry(row)
+        if entry is None:
+            raise BuildError(f"the build context listing has an invalid entry: {str(row)[:200]}")
+        path = entry.path = name_on_disk(entry.path)
         parent, _, name = path.rpartition("/")
-        if path in seen or path[:1] == "/" or parent not in directories or not is_plain_name(name):
+        is_in_listed_directory = not path.startswith("/") and parent in directories and is_plain_name(name)
+        if path in checked or not is_in_listed_directory:
             raise BuildError(f"the build context listing has an invalid or misplaced path: {path[:200]!r}")
-        seen.add(path)
-        if stat.S_ISDIR(mode):
+        checked[path] = entry
+        if isinstance(entry, _Directory):
             directories.add(path)
-        elif stat.S_ISREG(mode):
-            total += entry[3]
-    if total > CONTEXT_BYTES_MAX:
+    if _total_bytes(checked.values()) > CONTEXT_BYTES_MAX:
         raise BuildError(TOO_LARGE)
-    return entries
+    return list(checked.values())
 
 
-def _is_entry(entry: object) -> bool:
-    if not isinstance(entry, list) or len(entry) < 3 or not isinstance(entry[0], str):
-        return False
-    path, mode, *rest = entry
-    if len(path) > _PATH_CHARACTERS_MAX or not _is_number(mode) or mode > _MODE_MAX:
-        return False
-    if stat.S_ISLNK(mode):
-        *numbers, target = rest
-        is_target = (
-            isinstance(target, str) and 0 < len(name_on_disk(target)) <= _PATH_CHARACTERS_MAX and "\0" not in target
-        )
-        return len(rest) == 2 and _is_number(*numbers) and is_target
-    counts = {stat.S_IFDIR: 1, stat.S_IFREG: 4}
-    return len(rest) == counts.get(stat.S_IFMT(mode)) and _is_number(*rest)
+def _parse_entry(row: object) -> _Entry | None:
+    """Returns the entry in a row of a listing, or None if it is invalid."""
+    match row:
+        case [_, int(mode), *_] if 0 <= mode <= _MODE_MAX and stat.S_IFMT(mode) in _ENTRY_TYPES:
+            with contextlib.suppress(msgspec.ValidationError, UnicodeError):
+                entry = msgspec.convert(row, _ENTRY_TYPES[stat.S_IFMT(mode)])
+                if not isinstance(entry, _Link) or _is_link_target(entry.target):
+                    return entry
+    return None
 
 
-def _is_number(*values: object) -> bool:
-    return all(type(value) is int and 0 <= value < _TIME_NS_MAX for value in values)
+def _is_link_target(target: str) -> bool:
+    return 0 < len(name_on_disk(target)) <= _PATH_CHARACTERS_MAX and "\0" not in target
+
+
+def _total_bytes(entries: Iterable[_Entry]) -> int:
+    return sum(entry.size_bytes for entry in entries if isinstance(entry, _File))
 
 
 def _parts(path: str) -> tuple[str, ...]:
     return tuple(path.split("/"))
 
 
-def _set_metadata(descriptor: int, entry: Entry) -> None:
-    os.fchmod(descriptor, stat.S_IMODE(entry[1]))
-    os.utime(descriptor, ns=(entry[2], entry[2]))
+def _set_metadata(descriptor: int, entry: _Entry) -> None:
+    os.fchmod(descriptor, stat.S_IMODE(entry.mode))
+    os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
 
 
-def _write(root: SafeRoot, entry: Entry, parts: Iterator[bytes], remaining_bytes: int) -> tuple[str, int]:
+def _write(root: SafeRoot, entry: _Entry, parts: Iterator[bytes], remaining_bytes: int) -> tuple[str, int]:
     """Replaces an entry with a new file and returns its digest and size."""
-    parent, name = root.clear(entry[0])
+    parent, name = root.clear(entry.path)
     total = hashlib.sha256()
     size = 0
     descriptor = os.open(name, NEW_FILE, 0o600, dir_fd=parent)

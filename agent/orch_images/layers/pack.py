@@ -93,7 +93,8 @@ def _content(file: TreeFile, size: int, write: Callable[[bytes], object]) -> Non
             data = os.read(descriptor, min(CHUNK_BYTES, left))
             if not data:
                 raise StoreCorrupt(
-                    f"{file.name} was truncated while it was being read; make sure that nothing else writes to the layer"
+                    f"{file.name} was truncated while it was being read; "
+                    "make sure that nothing else writes to the layer"
                 )
             write(data)
             left -= len(data)

@@ -17,6 +17,7 @@ from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
 from orch_builder.errors import BuildError
 from orch_builder.inputs.contexts import BuildContextStore, context_key
+from orch_builder.inputs.request import read_request
 from orch_images.errors import ImageError
 from orch_images.layers.merged import MergedTree
 from orch_images.store import ImageStore
@@ -254,6 +255,7 @@ def test_least_recently_used_contexts_are_evicted(tmp_path: Path) -> None:
         [["f", stat.S_IFREG, 0, 1 << 40, 1, 1]],
         [["f", stat.S_IFCHR, 0, 1, 1, 1]],
         [["f", stat.S_IFREG, 0, 1]],
+        [["d", stat.S_IFDIR, 0, 1, 1, 1]],
         [["f", stat.S_IFREG, -1, 1, 1, 1]],
         [["f\0", stat.S_IFREG, 0, 1, 1, 1]],
         [["l", stat.S_IFLNK, 0, ""]],
@@ -293,6 +295,21 @@ def test_context_is_never_written_through_a_link(tmp_path: Path, change: str) ->
     with store.opened(key) as received, pytest.raises(ImageError, match="'d' is not a directory"):
         received.receive(received.compare(listing), lambda _: iter([b"x"]), "")
     assert (list(outside.iterdir()), outside.stat().st_mode) == ([outside / "old"], before.st_mode)
+
+
+def test_a_request_is_typed_but_need_not_be_utf_8(tmp_path: Path) -> None:
+    """Paths and arguments are bytes, and a context with such a path is cached like any other."""
+    odd = "caf\udce9"
+    values = {"version": protocol.VERSION, "dockerfile": odd, "build_args": {odd: odd}, "secrets": {"s": "/w=="}}
+    request = read_request({**values, "context": {"entries": [[odd, stat.S_IFREG | 0o644, 0, 1, 1, 1]]}})
+    assert (request.dockerfile, request.build_args, request.secrets) == (odd, {odd: odd}, {"s": b"\xff"})
+    for needed in ([0], []):
+        with BuildContextStore(tmp_path).opened(context_key("me", odd)) as received:
+            assert received.compare(request.context.entries) == needed
+            received.receive(needed, lambda _position: iter([b"x"]), "")
+    for wrong in ({"names": "web"}, {"shm_bytes": -1}, {"secrets": {"s": odd}}, {"ulimits": {"nofile": [1]}}):
+        with pytest.raises(BuildError, match="malformed"):
+            read_request({**values, **wrong})
 
 
 def test_protocol_violations_raise_errors() -> None:
