@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from orch_agent.errors import LinkRefused
 from orch_agent.packet_client import PacketLink
 from orch_runtime import names, protocol
-from orch_runtime.config import compile_config
+from orch_runtime.config import ContainerConfig, compile_config
 from orch_runtime.errors import ContainerNotFound
 from orch_runtime.plan import LimitsPlan, LogOptions, OverlayRootfs
 
@@ -47,7 +46,7 @@ class ContainerView:
 class ContainerRequest:
     """The configuration of a container before it is compiled into a plan."""
 
-    config: dict[str, Any]
+    config: ContainerConfig
     rootfs: OverlayRootfs
     netns_path: str | None
     log: LogOptions | None

@@ -28,7 +28,7 @@ class RuntimeFailure(Exception):
 
 
 class InvalidConfig(RuntimeFailure):
-    """An invalid OCI config or plan. `path` is the JSON path of the field, such as `process.user.uid`."""
+    """An invalid setting or plan. `path` names the setting, such as `ulimits.nofile`."""
 
     kind = "invalid_config"
 
@@ -37,7 +37,7 @@ class InvalidConfig(RuntimeFailure):
         self.path = path
 
     def details(self) -> dict[str, object]:
-        """Returns the JSON path."""
+        """Returns the name of the setting."""
         return {"path": self.path}
 
 
@@ -64,7 +64,7 @@ class StartFailed(RuntimeFailure):
 
     kind = "start_failed"
 
-    def __init__(self, message: str, exit_code: int = 126) -> None:
+    def __init__(self, message: str, exit_code: int = CANNOT_EXECUTE) -> None:
         super().__init__(message)
         self.exit_code = exit_code
 
@@ -123,7 +123,7 @@ def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFai
         )
     }
     if kind == StartFailed.kind:
-        return StartFailed(message, _integer(details.get("exit_code"), 126))
+        return StartFailed(message, _integer(details.get("exit_code"), CANNOT_EXECUTE))
     if kind == InvalidConfig.kind:
         path = str(details.get("path", ""))
         return InvalidConfig(path, message.removeprefix(f"{path}: "))

@@ -1,7 +1,7 @@
 """The plan: a flat, fully resolved, JSON-serialisable description of a container.
 
-`orch_runtime.config` compiles OCI configs into plans. The supervisor and its children execute them without validating
-them again. Masks, flags and numbers are already in the kernel's format. Only user and group names remain to be
+`orch_runtime.config` checks and builds each plan. The supervisor and its children execute it without validating
+it again. Masks, flags and numbers are already in the kernel's format. Only user and group names remain to be
 resolved, because that needs the container's own /etc/passwd and /etc/group.
 """
 

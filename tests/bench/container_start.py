@@ -30,8 +30,9 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import comparison
-from orch_runtime.config import DEFAULT_CAPABILITIES, compile_config, default_config
+from orch_runtime.config import DEFAULT_CAPABILITIES, ContainerConfig, compile_config
 from orch_runtime.config.default_seccomp import default_profile
+from orch_runtime.config.defaults import DEFAULT_SYSCTLS
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.daemon import ensure_keeper
 from orch_runtime.plan import BindRootfs, LogOptions, OverlayRootfs, Plan
@@ -69,10 +70,38 @@ class Bench:
         ensure_keeper(str(self.root), "/orch-bench/node")
         self.client = RuntimeClient(f"{self.root}/runtime.sock")
 
-    def _config(self) -> dict[str, Any]:
-        config = default_config(args=["/payload"], hostname="box")
-        config["root"]["path"] = str(self.rootfs)
-        return config
+    def _oci_config(self, program: str) -> dict[str, Any]:
+        """Returns the config.json with which another runtime isolates a container as orch does."""
+        ours = ContainerConfig(args=["/payload"], hostname="box")
+        return {
+            "ociVersion": "1.0.2",
+            "hostname": ours.hostname,
+            "root": {"path": str(self.rootfs)},
+            "process": {
+                "user": {"uid": 0, "gid": 0},
+                "args": ours.args,
+                "env": ours.env,
+                "cwd": ours.cwd,
+                "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), ours.capabilities),
+                "noNewPrivileges": ours.no_new_privileges,
+            },
+            "mounts": [
+                {"destination": each.target, "type": each.kind, "source": each.kind, "options": each.options}
+                for each in ours.mounts
+            ],
+            "linux": {
+                "cgroupsPath": f"/orch-bench/{program}",
+                "namespaces": [{"type": kind} for kind in ("pid", "mount", "uts", "ipc", "cgroup", "network")],
+                # crun and runc allow the standard devices by themselves.
+                "resources": {
+                    "pids": {"limit": ours.limits["pids_max"]},
+                    "devices": [{"allow": False, "access": "rwm"}],
+                },
+                "maskedPaths": ours.masked_paths,
+                "readonlyPaths": ours.readonly_paths,
+                "sysctl": DEFAULT_SYSCTLS,
+            },
+        }
 
     def plan(self, args: list[str], *, overlay: bool = False, log: bool = False, filtered: bool = False) -> Plan:
         """Returns a container plan for orch's runtime."""
@@ -84,10 +113,9 @@ class Bench:
             (cgroup_path / "u").mkdir(parents=True)
             (cgroup_path / "w").mkdir()
             rootfs = OverlayRootfs((str(self.rootfs),), str(cgroup_path / "u"), str(cgroup_path / "w"))
-        config = self._config()
-        config["process"]["args"] = args
+        config = ContainerConfig(args=args, hostname="box")
         if filtered:
-            config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
+            config.seccomp = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
         return compile_config(
             config,
             rootfs=rootfs,
@@ -137,10 +165,7 @@ class Bench:
         bundle = self.directory / f"bundle-{program}"
         if not bundle.exists():
             bundle.mkdir()
-            config = self._config()
-            config["ociVersion"] = "1.0.2"
-            config["linux"]["cgroupsPath"] = f"/orch-bench/{program}"
-            (bundle / "config.json").write_text(json.dumps(config))
+            (bundle / "config.json").write_text(json.dumps(self._oci_config(program)))
         root = self.directory / f"state-{program}"
         return self._measure([program, "--root", str(root), "run", "--bundle", str(bundle), f"p{self.count}"])
 

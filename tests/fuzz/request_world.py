@@ -301,7 +301,7 @@ def compile_task(task: Task) -> None:
     for problem in path_problems(task, _NODE):
         raise TaskFailure(problem, types.FAILURE_REASON_START)
     stubs: Any = SimpleNamespace(config=image, ensure=lambda *_, **__: SimpleNamespace(path="/"))
-    oci_mounts = mounts.build_mounts(
+    task_mounts = mounts.build_mounts(
         task,
         stubs,
         (),
@@ -312,9 +312,9 @@ def compile_task(task: Task) -> None:
     )
     files.hosts_file(task, "web", "192.0.2.2")
     files.resolv_conf(task, "")
-    config = container_config(task, image, process.arguments(spec, image) or ["web"], oci_mounts, _NODE)
+    config = container_config(task, image, process.arguments(spec, image) or ["web"], task_mounts, _NODE)
     apply_privileges(config, task)
-    if problem := hostname_problem(config.get("hostname", "")):
+    if problem := hostname_problem(config.hostname):
         raise TaskFailure(problem, types.FAILURE_REASON_START)
     plan_health(spec.healthcheck, None, None)
     stop_signal(task, image)

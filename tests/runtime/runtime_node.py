@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from orch_runtime.config import compile_config, default_config
+from orch_runtime.config import ContainerConfig, compile_config
 from orch_runtime.daemon import ensure_keeper, is_listening
 from orch_runtime.errors import RuntimeUnavailable
 from orch_runtime.plan import LogOptions, OverlayRootfs, Plan
@@ -83,6 +83,16 @@ def make_busybox_rootfs(path: Path) -> Path:
     return path
 
 
+def setting(**values: object) -> Callable[[ContainerConfig], None]:
+    """Returns a `change` for `RuntimeNode.plan` that sets these fields."""
+
+    def change(config: ContainerConfig) -> None:
+        for name, value in values.items():
+            setattr(config, name, value)
+
+    return change
+
+
 class RuntimeNode:
     """A running keeper and supervisor, with helpers for building plans."""
 
@@ -108,15 +118,15 @@ class RuntimeNode:
         args: Sequence[str],
         *,
         container_id: str = "",
-        change: Callable[[dict[str, Any]], object] | None = None,
+        change: Callable[[ContainerConfig], object] | None = None,
         log: LogOptions | None = None,
         lower: Sequence[str] = (),
         **options: Any,
     ) -> Plan:
-        """Returns a plan with a new overlay. `change` edits the OCI config first."""
+        """Returns a plan with a new overlay. `change` edits the configuration first."""
         self._count += 1
         container_id = container_id or f"t{self._count}"
-        config = default_config(args=args, hostname="box")
+        config = ContainerConfig(args=args, hostname="box")
         if change is not None:
             change(config)
         layers = self.directory / "layers" / container_id

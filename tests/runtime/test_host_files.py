@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from orch_images.layers.size_limit import LayerLimit
+from orch_runtime.config import Mount
 from orch_runtime.config.defaults import DEFAULT_MASKED_PATHS
 from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, wait_for
@@ -65,9 +66,9 @@ def test_a_copied_file_is_private_and_limited(node: RuntimeNode, client: Runtime
     source = tmp_path / "hosts"
     source.write_text("one\n")
     before = source.stat().st_mode
-    mount = {"destination": "/etc/hosts", "type": "bind", "source": str(source), "options": ["x-orch.copy"]}
+    mount = Mount("/etc/hosts", "bind", str(source), copy=True)
     script = "cd /etc; echo two >> hosts; cat hosts; busybox chmod 0 hosts; dd if=/dev/zero of=hosts bs=1M count=4"
-    plan = node.plan(["sh", "-c", script], change=lambda config: config["mounts"].append(mount))
+    plan = node.plan(["sh", "-c", script], change=lambda config: config.mounts.append(mount))
     _, output = node.run_to_completion(client, plan)
     assert "one\ntwo\n" in output
     assert "No space left" in output
@@ -80,8 +81,8 @@ def test_deleted_open_files_count(
 ) -> None:
     """A deleted file that is still open counts against the disk limit if it is in the writable layer."""
     script = f"exec 3>{path}; busybox rm {path}; head -c 2000000 /dev/urandom >&3; echo written; sleep 60"
-    mount = {"destination": "/volume", "type": "bind", "source": str(tmp_path), "options": ["bind"]}
-    plan = node.plan(["sh", "-c", script], change=lambda config: config["mounts"].append(mount))
+    mount = Mount("/volume", "bind", str(tmp_path), ("bind",))
+    plan = node.plan(["sh", "-c", script], change=lambda config: config.mounts.append(mount))
     client.run(plan)
     try:
         wait_for(lambda: "written" in node.output(plan["id"]), "the file")

@@ -8,20 +8,20 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from orch_kernel import KernelError
+from orch_runtime.config import ContainerConfig, Mount
 from orch_runtime.errors import RuntimeFailure
 from orch_runtime.plan import Plan
 from runtime.client import RuntimeClient
-from runtime.runtime_node import RuntimeNode
+from runtime.runtime_node import RuntimeNode, setting
 
 
 def _with_mount(node: RuntimeNode, kind: str, source: str, target: str) -> Plan:
-    mount = {"destination": target, "type": kind, "source": source}
-    return node.plan(["sleep", "60"], change=lambda config: config["mounts"].append(mount))
+    mount = Mount(target, kind, source)
+    return node.plan(["sleep", "60"], change=lambda config: config.mounts.append(mount))
 
 
 def _is_writable(path: str) -> bool:
@@ -62,7 +62,7 @@ def test_checksum_collision_does_not_share_prepared_mounts(node: RuntimeNode) ->
 
 def test_exec_has_the_containers_oom_score(node: RuntimeNode, client: RuntimeClient) -> None:
     """Commands and health checks do not inherit the daemon's protection from the out-of-memory killer."""
-    plan = node.plan(["sleep", "60"], change=lambda config: config["process"].update(oomScoreAdj=321))
+    plan = node.plan(["sleep", "60"], change=setting(oom_score_adj=321))
     client.run(plan)
     try:
         assert client.exec(plan["id"], ["cat", "/proc/self/oom_score_adj"]).output == "321\n"
@@ -96,8 +96,8 @@ def test_oversized_id_does_not_become_root(node: RuntimeNode, client: RuntimeCli
 def test_global_sysctls_are_refused(node: RuntimeNode, name: str) -> None:
     """A global setting cannot hide behind the name of a namespaced one."""
 
-    def change(config: dict[str, Any]) -> None:
-        config["linux"]["sysctl"][name] = "1"
+    def change(config: ContainerConfig) -> None:
+        config.sysctls = {name: "1"}
 
     with pytest.raises((RuntimeFailure, KernelError), match="namespace"):
         node.plan(["true"], change=change)
@@ -108,6 +108,6 @@ def test_subpath_link_stays_in_its_volume(node: RuntimeNode, client: RuntimeClie
     volume = tmp_path / "volume"
     Path(f"{volume}{tmp_path}/inside").mkdir(parents=True)
     (volume / "link").symlink_to(tmp_path)
-    mount = {"destination": "/m", "type": "bind", "source": str(volume), "options": ["x-orch.subpath=link"]}
-    plan = node.plan(["ls", "/m"], change=lambda config: config["mounts"].append(mount))
+    mount = Mount("/m", "bind", str(volume), subpath="link")
+    plan = node.plan(["ls", "/m"], change=lambda config: config.mounts.append(mount))
     assert node.run_to_completion(client, plan)[1] == "inside\n"

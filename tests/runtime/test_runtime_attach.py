@@ -12,20 +12,19 @@ import struct
 import termios
 import time
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
+from orch_runtime.config import ContainerConfig
 from orch_runtime.errors import WrongState
 from orch_runtime.plan import Plan
 from runtime.client import RuntimeClient
 from runtime.runtime_node import RuntimeNode, kill_and_wait, wait_for
 
 
-def with_terminal(config: dict[str, Any]) -> None:
+def with_terminal(config: ContainerConfig) -> None:
     """Gives a container a terminal of 30 rows and 90 columns."""
-    config["process"]["terminal"] = True
-    config["process"]["consoleSize"] = {"height": 30, "width": 90}
+    config.terminal = [30, 90]
 
 
 class Attached:

@@ -8,14 +8,14 @@ import sys
 import sysconfig
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import orch_runtime
+from orch_runtime.config import ContainerConfig, Mount
 from orch_runtime.errors import StartFailed
 from runtime.client import RuntimeClient
-from runtime.runtime_node import RuntimeNode
+from runtime.runtime_node import RuntimeNode, setting
 
 _REMOUNT_WRITABLE = """
 import ctypes, errno, os, struct, sys
@@ -60,7 +60,7 @@ def test_no_module_is_loaded_from_an_image(node: RuntimeNode, client: RuntimeCli
     lower = [str(tmp_path)]
     with pytest.raises(StartFailed, match="not found"):
         client.run(node.plan(["missing"], lower=lower))
-    plan = node.plan(["sleep", "60"], lower=lower, init=True, change=lambda c: c["process"].update(terminal=True))
+    plan = node.plan(["sleep", "60"], lower=lower, init=True, change=setting(terminal=[0, 0]))
     client.run(plan)
     try:
         assert client.exec(plan["id"], ["missing"]).exit_code == 127
@@ -108,11 +108,11 @@ def test_symlink_race_cannot_redirect_mounts(node: RuntimeNode, client: RuntimeC
     file.touch()
     (volume / "b").symlink_to(outside)
 
-    def change(config: dict[str, Any]) -> None:
-        config["mounts"] += [
-            {"destination": "/volume", "type": "bind", "source": str(volume), "options": ["rbind"]},
-            {"destination": "/volume/a/made/here", "type": "tmpfs", "source": "tmpfs"},
-            {"destination": "/volume/a/file", "type": "bind", "source": str(file), "options": ["bind"]},
+    def change(config: ContainerConfig) -> None:
+        config.mounts += [
+            Mount("/volume", "bind", str(volume), ("rbind",)),
+            Mount("/volume/a/made/here", "tmpfs", "tmpfs"),
+            Mount("/volume/a/file", "bind", str(file), ("bind",)),
         ]
 
     started = 0
@@ -149,13 +149,13 @@ def test_symlinks_cannot_redirect_masks_or_the_console(
     (tmp_path / "dev/null").symlink_to("/proc/version")
     (tmp_path / "dev/console").symlink_to("/proc/version")
 
-    def use_the_images_dev(config: dict[str, Any]) -> None:
-        config["mounts"] = [mount for mount in config["mounts"] if mount["destination"] != "/dev"]
-        config["linux"]["maskedPaths"].append("/etc/group")
+    def use_the_images_dev(config: ContainerConfig) -> None:
+        config.mounts = [mount for mount in config.mounts if mount.target != "/dev"]
+        config.masked_paths = [*config.masked_paths, "/etc/group"]
 
-    def add_terminal(config: dict[str, Any]) -> None:
+    def add_terminal(config: ContainerConfig) -> None:
         use_the_images_dev(config)
-        config["process"]["terminal"] = True
+        config.terminal = [0, 0]
 
     plan = node.plan(
         ["stat", "-c", "%t:%T", "/proc/keys", "/etc/group"], lower=[str(tmp_path)], change=use_the_images_dev
@@ -171,15 +171,16 @@ def test_sysctl_writes_cannot_be_redirected(node: RuntimeNode, client: RuntimeCl
     target.parent.mkdir(parents=True)
     target.write_text("untouched\n")
 
-    def read_setting(*mounts: dict[str, Any]) -> str:
-        def change(config: dict[str, Any]) -> None:
-            config["linux"].update(sysctl={"net.ipv4.ip_default_ttl": "77"}, readonlyPaths=[])
-            config["mounts"] += mounts
+    def read_setting(*mounts: Mount) -> str:
+        def change(config: ContainerConfig) -> None:
+            config.sysctls = {"net.ipv4.ip_default_ttl": "77"}
+            config.readonly_paths = ()
+            config.mounts += mounts
 
         return node.run_to_completion(client, node.plan(["cat", "/proc/sys/net/ipv4/ip_default_ttl"], change=change))[1]
 
     assert read_setting() == "77\n"
-    assert read_setting({"destination": "/proc/sys", "type": "bind", "source": str(tmp_path)}) == "untouched\n"
+    assert read_setting(Mount("/proc/sys", "bind", str(tmp_path))) == "untouched\n"
     assert target.read_text() == "untouched\n"
 
 

@@ -13,14 +13,13 @@ import pytest
 
 from orch_kernel import KernelError
 from orch_runtime.cgroups.v1 import CgroupV1
-from orch_runtime.config import DEFAULT_CAPABILITIES
+from orch_runtime.config import DEFAULT_CAPABILITIES, ContainerConfig, Mount
 from orch_runtime.config.default_seccomp import default_profile
-from orch_runtime.config.mounts import SUBPATH_OPTION
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.errors import StartFailed
 from orch_runtime.supervisor.launch import restrict_mknod
 from runtime.client import RuntimeClient
-from runtime.runtime_node import RuntimeNode, wait_for
+from runtime.runtime_node import RuntimeNode, setting, wait_for
 
 
 def _shell(node: RuntimeNode, client: RuntimeClient, script: str, **options: Any) -> str:
@@ -111,7 +110,7 @@ def test_readonly_rootfs(node: RuntimeNode, client: RuntimeClient) -> None:
         node,
         client,
         "touch /x 2>/dev/null && echo root; touch /dev/shm/x && echo shm; pwd",
-        change=lambda config: (config["root"].update(readonly=True), config["process"].update(cwd="/made/here")),
+        change=setting(readonly_rootfs=True, cwd="/made/here"),
     )
     assert output.split() == ["shm", "/made/here"]
 
@@ -122,11 +121,11 @@ def test_binds(node: RuntimeNode, client: RuntimeClient) -> None:
     (source / "sub").mkdir(parents=True)
     (source / "file").write_text("content\n")
 
-    def change(config: dict[str, Any]) -> None:
-        config["mounts"] += [
-            {"destination": "/data/deep", "type": "bind", "source": str(source), "options": ["rbind", "rw"]},
-            {"destination": "/etc/conf", "type": "bind", "source": str(source / "file"), "options": ["bind", "ro"]},
-            {"destination": "/scratch", "type": "tmpfs", "source": "tmpfs", "options": ["size=64k", "mode=700"]},
+    def change(config: ContainerConfig) -> None:
+        config.mounts += [
+            Mount("/data/deep", "bind", str(source), ("rbind", "rw")),
+            Mount("/etc/conf", "bind", str(source / "file"), ("bind", "ro")),
+            Mount("/scratch", "tmpfs", "tmpfs", ("size=64k", "mode=700")),
         ]
 
     script = """
@@ -149,16 +148,16 @@ def test_symlinked_target_cannot_escape(node: RuntimeNode, client: RuntimeClient
     source.mkdir()
     (source / "mark").write_text("")
 
-    def change(config: dict[str, Any]) -> None:
-        config["mounts"] += [
-            {"destination": "/up", "type": "bind", "source": str(source), "options": ["bind"]},
+    def change(config: ContainerConfig) -> None:
+        config.mounts += [
+            Mount("/up", "bind", str(source), ("bind",)),
         ]
 
     assert "mark" in _shell(node, client, "ls /inner", change=change, lower=[str(layer)])
 
-    def escape(config: dict[str, Any]) -> None:
-        config["mounts"] += [
-            {"destination": "/data/x", "type": "bind", "source": str(source), "options": ["bind"]},
+    def escape(config: ContainerConfig) -> None:
+        config.mounts += [
+            Mount("/data/x", "bind", str(source), ("bind",)),
         ]
 
     # The link's target does not exist in the container, so it is created there.
@@ -175,9 +174,9 @@ def test_bind_subpath(node: RuntimeNode, client: RuntimeClient) -> None:
     (source / "out").symlink_to("/etc")
     (source / "up").symlink_to("../../../../etc")
 
-    def change(part: str) -> Callable[[dict[str, Any]], None]:
-        mount = {"destination": "/d", "type": "bind", "source": str(source), "options": [f"{SUBPATH_OPTION}{part}"]}
-        return lambda config: config["mounts"].append(mount)
+    def change(part: str) -> Callable[[ContainerConfig], None]:
+        mount = Mount("/d", "bind", str(source), subpath=part)
+        return lambda config: config.mounts.append(mount)
 
     _, output = node.run_to_completion(client, node.plan(["cat", "/d/file"], change=change("in")))
     assert output == "inside"
@@ -189,8 +188,8 @@ def test_bind_subpath(node: RuntimeNode, client: RuntimeClient) -> None:
 def test_missing_bind_source_is_named(node: RuntimeNode, client: RuntimeClient) -> None:
     """A missing bind source is named in the error, and the container is cleaned up."""
 
-    def change(config: dict[str, Any]) -> None:
-        config["mounts"].append({"destination": "/x", "type": "bind", "source": "/nowhere", "options": ["bind"]})
+    def change(config: ContainerConfig) -> None:
+        config.mounts.append(Mount("/x", "bind", "/nowhere", ("bind",)))
 
     plan = node.plan(["true"], change=change)
     with pytest.raises(StartFailed, match="/nowhere"):
@@ -232,9 +231,9 @@ def test_default_seccomp_filter(
 ) -> None:
     """The filter applies to the program and to exec, for any user, with or without no_new_privs."""
 
-    def filtered(config: dict[str, Any]) -> None:
-        config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
-        config["process"]["noNewPrivileges"] = not gains
+    def filtered(config: ContainerConfig) -> None:
+        config.seccomp = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
+        config.no_new_privileges = not gains
 
     script = "grep -E '^Seccomp|NoNew' /proc/self/status; unshare -m true; mount -t tmpfs t /tmp; sleep 100"
     client.run(node.plan(["sh", "-c", script], container_id=name, change=filtered, **options))
@@ -260,7 +259,7 @@ def test_seccomp_filters_by_call_and_argument(node: RuntimeNode, client: Runtime
         ],
     }
     script = "mkdir /tmp/d; kill -0 $$ && echo allowed; kill -9 $$ || echo denied"
-    plan = node.plan(["sh", "-c", script], change=lambda config: config["linux"].update(seccomp=seccomp))
+    plan = node.plan(["sh", "-c", script], change=setting(seccomp=resolve_profile(seccomp, (), Host.local())))
     node.run_to_completion(client, plan)
     assert "No space left" in node.output(plan["id"], "stderr")
     assert node.output(plan["id"], "stdout") == "allowed\ndenied\n"
@@ -269,13 +268,9 @@ def test_seccomp_filters_by_call_and_argument(node: RuntimeNode, client: Runtime
 def test_shared_host_namespaces(node: RuntimeNode, client: RuntimeClient) -> None:
     """A container can share the host's PID, UTS, IPC and cgroup namespaces. Its leftover processes are killed."""
 
-    def share(config: dict[str, Any]) -> None:
-        config["linux"]["namespaces"] = [
-            namespace
-            for namespace in config["linux"]["namespaces"]
-            if namespace["type"] not in ("pid", "ipc", "uts", "cgroup")
-        ]
-        del config["hostname"]
+    def share(config: ContainerConfig) -> None:
+        config.shared_namespaces = ("pid", "ipc", "uts", "cgroup")
+        config.hostname = ""
 
     script = "sleep 4321 & echo $$; hostname; while [ ! -e /tmp/go ]; do sleep 0.01; done"
     plan = node.plan(["sh", "-c", script], change=share)
@@ -311,7 +306,7 @@ def test_the_working_directory_cannot_be_a_descriptor(node: RuntimeNode, client:
 
     def starts_outside(fd: int) -> bool:
         is_below_root = ["sh", "-c", f"test {'../' * 20} -ef / && test ! -w kernel/hostname"]
-        plan = node.plan(is_below_root, change=lambda config: config["process"].update(cwd=f"/proc/self/fd/{fd}"))
+        plan = node.plan(is_below_root, change=setting(cwd=f"/proc/self/fd/{fd}"))
         try:
             return node.run_to_completion(client, plan)[0].exit_code != 0
         except StartFailed:

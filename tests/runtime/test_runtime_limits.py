@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from orch_kernel import KernelError
+from orch_runtime.config import ContainerConfig
 from orch_runtime.errors import SupervisorRefused, WrongState
 from orch_runtime.protocol import OomEvent
 from runtime.client import RuntimeClient
@@ -21,8 +22,8 @@ EAT = "x=0123456789abcdef; while :; do x=$x$x; done"
 
 
 def _memory(limit_bytes: int) -> Any:
-    def change(config: dict[str, Any]) -> None:
-        config["linux"]["resources"]["memory"] = {"limit": limit_bytes, "swap": limit_bytes}
+    def change(config: ContainerConfig) -> None:
+        config.limits.update(memory_bytes=limit_bytes, memory_swap_bytes=limit_bytes)
 
     return change
 
@@ -53,7 +54,7 @@ def test_out_of_memory_of_a_child(node: RuntimeNode, client: RuntimeClient) -> N
 def test_pids_limit(node: RuntimeNode, client: RuntimeClient) -> None:
     """A container cannot have more processes than its limit."""
     script = "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 500 & done; wait"
-    plan = node.plan(["sh", "-c", script], change=lambda config: config["linux"]["resources"].update(pids={"limit": 5}))
+    plan = node.plan(["sh", "-c", script], change=lambda config: config.limits.update(pids_max=5))
     state, output = node.run_to_completion(client, plan)
     assert state.exit_code != 0
     assert "fork" in output
@@ -62,8 +63,8 @@ def test_pids_limit(node: RuntimeNode, client: RuntimeClient) -> None:
 def test_cpu_quota_throttles(node: RuntimeNode, client: RuntimeClient) -> None:
     """A container limited to 0.1 CPUs is throttled under load."""
 
-    def change(config: dict[str, Any]) -> None:
-        config["linux"]["resources"]["cpu"] = {"quota": 5000, "period": 50_000, "shares": 100}
+    def change(config: ContainerConfig) -> None:
+        config.limits.update(cpu_quota_us=5000, cpu_period_us=50_000, cpu_shares=100)
 
     plan = node.plan(["sh", "-c", "while :; do :; done"], change=change)
     client.run(plan)
@@ -145,8 +146,8 @@ def test_a_memory_limit_below_use_is_refused(node: RuntimeNode, client: RuntimeC
 def test_processors(node: RuntimeNode, client: RuntimeClient) -> None:
     """The cpuset applies to the program, its children and exec, and can be updated."""
 
-    def change(config: dict[str, Any]) -> None:
-        config["linux"]["resources"]["cpu"] = {"cpus": "0"}
+    def change(config: ContainerConfig) -> None:
+        config.limits["cpus"] = "0"
 
     allowed = ["grep", "Cpus_allowed_list", "/proc/self/status"]
     plan = node.plan(["sh", "-c", f"{' '.join(allowed)}; sleep 100"], change=change)
@@ -169,12 +170,8 @@ def test_block_io(node: RuntimeNode, client: RuntimeClient) -> None:
         pytest.skip("this machine has no disk")
     major, minor = (int(number) for number in (disk / "dev").read_text().split(":"))
 
-    def change(config: dict[str, Any]) -> None:
-        device = {"major": major, "minor": minor}
-        config["linux"]["resources"]["blockIO"] = {
-            "weight": 100,
-            "throttleReadBpsDevice": [{**device, "rate": 1 << 20}],
-        }
+    def change(config: ContainerConfig) -> None:
+        config.limits.update(block_weight=100, block_devices=[[f"{major}:{minor}", "rbps", 1 << 20]])
 
     plan = node.plan(["sleep", "100"], change=change)
     state = client.run(plan)

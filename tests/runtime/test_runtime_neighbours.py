@@ -8,7 +8,6 @@ import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,6 +16,7 @@ from orch_agent.containers.processes import user_names
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.partner import join_partner
 from orch_proto.objects_pb2 import Task
+from orch_runtime.config import ContainerConfig, Mount
 from orch_runtime.errors import ContainerNotFound, SupervisorRefused, WrongState
 from orch_runtime.names import DEFAULT_POOL_SIZE
 from orch_runtime.supervisor.core import MAX_IN_FLIGHT
@@ -53,7 +53,7 @@ def test_no_process_holds_another_containers_data(own_node: RuntimeNode, *, is_r
     other = own_node.plan(
         ["sh", "-c", f"echo {marker}; sleep 1000"],
         container_id=marker,
-        change=lambda config: config["process"]["env"].append(f"PASSWORD={marker}"),
+        change=lambda config: config.env.append(f"PASSWORD={marker}"),
     )
     with own_node.client() as client:
         client.run(other)
@@ -115,8 +115,8 @@ def test_starts_that_hang_do_not_stop_others(node: RuntimeNode, client: RuntimeC
     """A container starts while more containers than there are start slots wait for a program in their volume."""
     shutil.copy(BUSYBOX, tmp_path / "true")
 
-    def add_volume(config: dict[str, Any]) -> None:
-        config["mounts"].append({"destination": "/data", "type": "bind", "source": str(tmp_path), "options": ["bind"]})
+    def add_volume(config: ContainerConfig) -> None:
+        config.mounts.append(Mount("/data", "bind", str(tmp_path), ("bind",)))
 
     plans = [node.plan(["/data/true"], change=add_volume) for _ in range(MAX_IN_FLIGHT + 1)]
     with leased(tmp_path / "true"):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import signal
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from orch_runtime.config import ContainerConfig
 from orch_runtime.errors import ContainerExists, ContainerNotFound, StartFailed, WrongState
 from orch_runtime.supervisor.core import MAX_IN_FLIGHT
 from runtime.client import RuntimeClient
-from runtime.runtime_node import RuntimeNode, first_exit, wait_for
+from runtime.runtime_node import RuntimeNode, first_exit, setting, wait_for
 
 
 @pytest.mark.parametrize(
@@ -102,8 +102,8 @@ def test_a_queued_container_does_not_stand_for_the_node(own_node: RuntimeNode) -
         bystander = own_node.plan(["sleep", "60"])
         client.run(bystander)
 
-        def start_slowly(config: dict[str, Any]) -> None:
-            config["hooks"] = {"startContainer": [{"path": "/bin/sleep", "args": ["sleep", "60"], "timeout": 60}]}
+        def start_slowly(config: ContainerConfig) -> None:
+            config.start_hooks = [{"path": "/bin/sleep", "args": ["sleep", "60"], "env": [], "timeout_s": 60}]
 
         slow = [own_node.plan(["true"], change=start_slowly) for _ in range(MAX_IN_FLIGHT)]
         queued = own_node.plan(["true"])
@@ -171,15 +171,15 @@ def test_standard_streams_of_a_user(node: RuntimeNode, client: RuntimeClient) ->
 def test_environment_cwd_umask_and_limits(node: RuntimeNode, client: RuntimeClient) -> None:
     """The environment, working directory (created if missing), umask and limits come only from the plan."""
 
-    def change(config: dict[str, Any]) -> None:
-        process = config["process"]
-        process["env"].append("A=b=c")
-        process["cwd"] = "/not/there/yet"
-        process["user"]["umask"] = 0o077
-        process["rlimits"] = [{"type": "RLIMIT_NOFILE", "soft": 512, "hard": 1024}]
+    def change(config: ContainerConfig) -> None:
+        config.env.append("A=b=c")
+        config.cwd = "/not/there/yet"
+        config.rlimits = {"nofile": (512, 1024)}
 
     script = "env | grep -v -E '^(PWD|SHLVL|PATH|OLDPWD)='; pwd; umask; ulimit -n; ulimit -Hn; ls /proc/self/fd"
-    _, output = node.run_to_completion(client, node.plan(["sh", "-c", script], change=change))
+    plan = node.plan(["sh", "-c", script], change=change)
+    plan["process"]["user"]["umask"] = 0o077
+    _, output = node.run_to_completion(client, plan)
     assert sorted(output.split()[:2]) == ["A=b=c", "HOME=/root"]
     assert output.split()[2:6] == ["/not/there/yet", "0077", "512", "1024"]
     # 0, 1, 2 and the directory that ls itself reads.
@@ -196,8 +196,7 @@ def test_oversized_rlimit_is_clamped_with_a_warning(node: RuntimeNode, client: R
     """A limit above the node's hard limit is clamped with a warning."""
     if int(Path("/proc/self/status").read_text().split("CapEff:\t")[1].split()[0], 16) >> 24 & 1:
         pytest.skip("this machine has CAP_SYS_RESOURCE: nothing is clamped")
-    limit = {"type": "RLIMIT_NOFILE", "soft": 1 << 30, "hard": 1 << 30}
-    plan = node.plan(["true"], change=lambda config: config["process"].update(rlimits=[limit]))
+    plan = node.plan(["true"], change=setting(rlimits={"nofile": (1 << 30, 1 << 30)}))
     assert any("lowered" in warning for warning in client.run(plan).warnings)
     node.wait_exit(client, plan["id"])
     client.delete(plan["id"])

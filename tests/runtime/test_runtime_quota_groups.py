@@ -13,6 +13,7 @@ import pytest
 
 from orch_runtime import names
 from orch_runtime.cgroups import read_cgroup_mounts
+from orch_runtime.config import Mount
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import Plan
 from runtime.client import RuntimeClient
@@ -57,8 +58,8 @@ def set_groups(client: RuntimeClient, limits_mib: dict[str, int]) -> None:
 
 
 def plan_in(node: RuntimeNode, group: str, shared: Path, script: str) -> Plan:
-    mount = {"destination": "/shared", "type": "bind", "source": str(shared), "options": ["bind"]}
-    plan = node.plan(["sh", "-c", script], change=lambda config: config["mounts"].append(mount))
+    mount = Mount("/shared", "bind", str(shared), ("bind",))
+    plan = node.plan(["sh", "-c", script], change=lambda config: config.mounts.append(mount))
     plan["group"] = group
     return plan
 

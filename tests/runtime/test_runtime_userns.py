@@ -3,36 +3,35 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from orch_agent.id_ranges import IdShift
 from orch_agent.task.setup.userns import add_namespace
+from orch_runtime.config import ContainerConfig, Mount
+from orch_runtime.config.devices import DeviceNode
 from orch_runtime.errors import StartFailed
 from orch_runtime.plan import Plan
 from runtime.client import RuntimeClient
-from runtime.runtime_node import RuntimeNode
+from runtime.runtime_node import RuntimeNode, setting
 
 
 def plan(node: RuntimeNode, script: str, source: Path, *options: str, user: str | None = None) -> Plan:
     """A container with a user namespace, and with `source` at /mnt."""
 
-    def change(config: dict[str, Any]) -> None:
+    def change(config: ContainerConfig) -> None:
         add_namespace(config, IdShift.for_task("task"))
-        config["mounts"].append({"destination": "/mnt", "type": "bind", "source": str(source), "options": [*options]})
+        config.mounts.append(Mount("/mnt", "bind", str(source), options))
 
     return node.plan(["sh", "-c", script], change=change, user=user)
 
 
 def test_root_is_mapped_and_has_its_devices(node: RuntimeNode, client: RuntimeClient) -> None:
     """Root maps to the configured host user. It gets its host name, devices and their owners, but cannot call mknod."""
-    maps = [{"containerID": 0, "hostID": 100000, "size": 65536}]
-    device = {"path": "/dev/own", "type": "c", "major": 1, "minor": 5, "uid": 7, "gid": 8}
 
-    def change(config: dict[str, Any]) -> None:
-        config["linux"]["namespaces"].append({"type": "user"})
-        config["linux"].update(uidMappings=maps, gidMappings=maps, devices=[device])
+    def change(config: ContainerConfig) -> None:
+        config.user_namespace = {"first": 100000, "size": 65536}
+        config.devices = [DeviceNode("/dev/own", "c", 1, 5, uid=7, gid=8)]
 
     script = """
     cat /proc/self/uid_map; id -u; hostname; stat -c %u:%g:%t:%T /dev/own
@@ -61,6 +60,6 @@ def test_what_cannot_be_mapped_is_explained(node: RuntimeNode, client: RuntimeCl
 
 def test_a_missing_apparmor_profile_fails_the_start(node: RuntimeNode, client: RuntimeClient) -> None:
     """A container never runs without the profile that it names."""
-    confined = node.plan(["true"], change=lambda config: config["process"].update(apparmorProfile="orch-missing"))
+    confined = node.plan(["true"], change=setting(apparmor_profile="orch-missing"))
     with pytest.raises(StartFailed, match="cannot apply the AppArmor profile orch-missing"):
         node.run_to_completion(client, confined)

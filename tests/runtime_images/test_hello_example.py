@@ -12,7 +12,7 @@ from orch_builder.inputs.contexts import BuildContext
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
-from orch_runtime.config import compile_config, default_config
+from orch_runtime.config import ContainerConfig, compile_config
 from orch_runtime.names import STATUS_EXITED
 from orch_runtime.plan import OverlayRootfs
 
@@ -46,7 +46,7 @@ def test_hello_example(tmp_path: Path, store: ImageStore, builder: DirectoryBuil
         port = probe.getsockname()[1]
     serve = (HELLO / "serve").read_text().replace("8080", str(port))  # this test uses the host's network
     assert image.config.user == "65534:65534"
-    config = default_config(
+    config = ContainerConfig(
         args=["/bin/sh", "-c", serve], env=image.config.env, hostname="hello-task", host_network=True
     )
     snapshots = Snapshots(tmp_path / "snapshots")

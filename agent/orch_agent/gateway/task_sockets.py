@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from orch_agent.errors import TaskFailure
 from orch_agent.gateway.activation import GatewayActivator
@@ -16,7 +16,7 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_MOUNT
 from orch_rpc.errors import OrchError
 from orch_rpc.servers import unix_listener
-from orch_runtime.config.mounts import LINK_OPTION
+from orch_runtime.config import Mount
 
 _DIRECTORY: Final = "docker-api"
 _LINK: Final = "docker-api.link"
@@ -60,13 +60,13 @@ class TaskSockets:
         """Closes the task's socket and connections, if it has any."""
         self._gateway.remove(GatewayListener("task", task_id))
 
-    def mounts(self, task: Task, node: NodeFacts) -> list[dict[str, Any]]:
-        """Returns the OCI mounts: a symbolic link at each target, then the directory that the links point into."""
+    def mounts(self, task: Task, node: NodeFacts) -> list[Mount]:
+        """Returns the mounts: a symbolic link at each target, then the directory that the links point into."""
 
-        def bind(name: str, target: str, *extra: str) -> dict[str, Any]:
+        def bind(name: str, target: str, *, link: bool = False) -> Mount:
             source = str(self._directory_of(task.id) / name)
-            return {"destination": target, "type": "bind", "source": source, "options": ["bind", "ro", *extra]}
+            return Mount(target, "bind", source, ("ro",), link=link)
 
         targets = [expand(mount.target, task, node) for mount in task.spec.container.mounts if is_api_socket(mount)]
-        links = [bind(_LINK, os.path.normpath(target), LINK_OPTION) for target in targets]
+        links = [bind(_LINK, os.path.normpath(target), link=True) for target in targets]
         return [*links, bind(_DIRECTORY, _CONTAINER_DIRECTORY)] if links else []

@@ -12,41 +12,23 @@ from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from itertools import filterfalse
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import yaml
 
-from orch_model.devices import ALL, KIND, NAME
+from orch_agent.host.cdi_format import DeviceEdits, Edits, read_specification
+from orch_model.devices import ALL
 from orch_proto import defaults
 from orch_proto.types_pb2 import Device
-from orch_runtime.config.mounts import read_mount
-from orch_runtime.config.parts import normal_path, read_hook
-from orch_runtime.config.reader import ConfigReader
-from orch_runtime.config.unconfined import device_at
 from orch_runtime.errors import InvalidConfig
 from orch_support import loggers
-from orch_support.units import MAX_UINT32
 from orch_support.waiting import until_tick_s
 
 log = loggers.get("node")
 #: A device in a later directory replaces one with the same name in an earlier one.
 DEFAULT_DIRECTORIES: Final = ("/etc/cdi", "/var/run/cdi")
-_HOOK_NAMES: Final = ("createContainer", "startContainer", "poststart", "poststop")
 #: Each poll reads every file, and parses only those that have changed.
 _CACHED_FILES: Final = 256
-_Json = dict[str, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class Edits:
-    """A ``containerEdits`` object. Mounts and hooks are in OCI form."""
-
-    env: list[str]
-    nodes: list[_Json]
-    mounts: list[_Json]
-    #: Each hook with its name.
-    hooks: list[tuple[str, _Json]]
-    gids: list[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +36,8 @@ class Catalogue:
     """What the specifications describe at one moment."""
 
     devices: list[Device] = field(default_factory=list)
-    #: The edits of each device's whole specification, and its own, by qualified name.
-    edits: Mapping[str, tuple[Edits, Edits]] = field(default_factory=dict)
+    #: By qualified name.
+    edits: Mapping[str, DeviceEdits] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
 
@@ -82,7 +64,7 @@ class CdiSpecifications:
 
     def read(self) -> Catalogue:
         """Reads all specifications. Those that are not valid or not trusted become problems."""
-        edits: dict[str, tuple[Edits, Edits]] = {}
+        edits: dict[str, DeviceEdits] = {}
         problems = []
         for directory in self._directories:
             try:
@@ -113,7 +95,7 @@ class CdiSpecifications:
         return Catalogue(devices, edits, problems[: defaults.NODE_DEVICES])
 
 
-def _read_file(path: Path) -> dict[str, tuple[Edits, Edits]] | str:
+def _read_file(path: Path) -> dict[str, DeviceEdits] | str:
     """Returns the devices of a file, or why it is ignored."""
     try:
         return _distrust(path) or _parse_file(path.read_bytes(), is_json=path.suffix == ".json")
@@ -122,9 +104,9 @@ def _read_file(path: Path) -> dict[str, tuple[Edits, Edits]] | str:
 
 
 @lru_cache(maxsize=_CACHED_FILES)
-def _parse_file(data: bytes, *, is_json: bool) -> dict[str, tuple[Edits, Edits]] | str:
+def _parse_file(data: bytes, *, is_json: bool) -> dict[str, DeviceEdits] | str:
     try:
-        return _parse(json.loads(data) if is_json else yaml.safe_load(data))
+        return read_specification(json.loads(data) if is_json else yaml.safe_load(data))
     except (InvalidConfig, ValueError, RecursionError, yaml.YAMLError) as error:
         return f"not a valid CDI specification: {' '.join(str(error).split())[:300]}"
 
@@ -151,92 +133,14 @@ def _steps(path: Path) -> Iterator[Path]:
             yield from _steps(part.parent / part.readlink())
 
 
-def _parse(document: object) -> dict[str, tuple[Edits, Edits]]:
-    top = ConfigReader(document, "")
-    top.text("cdiVersion")
-    if not KIND.fullmatch(kind := top.text("kind")):
-        raise top.fail("kind", "must have the form vendor.com/class")
-    common, devices = _edits(top.reader("containerEdits")), {}
-    for device in top.readers("devices"):
-        name = str(device.raw["name"]) if isinstance(device.raw.get("name"), int) else device.text("name")
-        if not NAME.fullmatch(name) or f"{kind}={name}" in devices:
-            raise device.fail("name", "must be unique, and consist of letters, digits and _.:-")
-        devices[f"{kind}={name}"] = common, _edits(device.reader("containerEdits"))
-    if not devices:
-        raise top.fail("devices", "must list a device")
-    return devices
-
-
-def _edits(reader: ConfigReader) -> Edits:
-    edits = Edits(
-        env=reader.texts("env"),
-        nodes=list(map(_node, reader.readers("deviceNodes"))),
-        mounts=list(map(_mount, reader.readers("mounts"))),
-        hooks=list(map(_hook, reader.readers("hooks"))),
-        gids=[gid for gid in reader.integers("additionalGids", 0, MAX_UINT32 - 1) if gid],  # CDI ignores 0
-    )
-    if any(entry.find("=") < 1 for entry in edits.env):
-        raise reader.fail("env", "must have entries of the form NAME=value")
-    reader.finish()
-    return edits
-
-
-def _node(reader: ConfigReader) -> _Json:
-    path, access = normal_path(reader.text("path"), reader.where("path")), reader.text("permissions", "") or "rwm"
-    if access != "none" and set(access) - set("rwm"):
-        raise reader.fail("permissions", "must be a combination of r, w and m")
-    if (kind := reader.text("type", "")) not in ("", "b", "c", "u"):
-        raise reader.fail("type", "must be b, c or u")
-    numbers = {key: reader.integer(key, 0, MAX_UINT32) for key in ("fileMode", "uid", "gid") if reader.has(key)}
-    if major := reader.integer("major", 0, MAX_UINT32, 0):  # a minor number of 0 is left out
-        numbers |= {"major": major, "minor": reader.integer("minor", 0, MAX_UINT32, 0)}
-    node = {"path": path, "source": reader.text("hostPath", "") or path, "access": access, **numbers}
-    return node | {"type": kind.replace("u", "c")} if kind else node
-
-
-def _mount(reader: ConfigReader) -> _Json:
-    mount: _Json = {"destination": reader.text("containerPath"), "source": reader.text("hostPath")}
-    mount |= {"type": reader.text("type", "") or "bind", "options": reader.texts("options")}
-    read_mount(ConfigReader(mount, reader.where("").rstrip(".")))
-    return mount
-
-
-def _hook(reader: ConfigReader) -> tuple[str, _Json]:
-    if (name := reader.text("hookName")) not in _HOOK_NAMES:
-        raise reader.fail("hookName", f"is {name}, but orch runs only {', '.join(_HOOK_NAMES)} hooks")
-    hook = {"timeout": defaults.DEVICE_HOOK_TIMEOUT_MS // 1000, **reader.raw}
-    del hook["hookName"]
-    read_hook(ConfigReader(hook, reader.where("").rstrip(".")))
-    return name, hook
-
-
-def device_nodes(edits: Edits) -> list[_Json]:
-    """Returns the OCI devices, each with its ``access``. The host's nodes supply what the specification leaves out.
-
-    Raises:
-        LookupError: such a node does not exist, or has other numbers than the specification says.
-    """
-    found = []
-    for node in edits.nodes:
-        actual = device_at(Path(node["source"]), node["path"]) or {}
-        device = {"fileMode": 0o666} | actual | node
-        if actual and any(device[key] != actual[key] for key in ("type", "major", "minor")):
-            raise LookupError(f"{node['source']} now has other device numbers; generate the specification again")
-        if "major" not in device or "type" not in device:
-            raise LookupError(f"{node['source']} is not a device; load its driver, or generate the specification again")
-        del device["source"]
-        found.append(device | {"fileMode": device["fileMode"] & 0o777})
-    return found
-
-
 def _host_files(edits: Edits) -> list[str]:
     """Returns the files without which no task can start. An upgrade of a driver may remove them."""
-    sources = [mount["source"] for mount in edits.mounts if mount["source"].startswith("/")]
-    return sources + [hook["path"] for name, hook in edits.hooks if name == "createContainer"]
+    sources = [mount.host_path for mount in edits.mounts if mount.host_path.startswith("/")]
+    return sources + [hook.path for hook in edits.hooks if hook.hook_name == "createContainer"]
 
 
 def _numbers(edits: Edits) -> frozenset[str]:
-    return frozenset(f"{each['type']} {each['major']}:{each['minor']}" for each in device_nodes(edits))
+    return frozenset(entry.resolve().identity for entry in edits.device_nodes)
 
 
 def identify(nodes: Mapping[str, frozenset[str]]) -> list[Device]:

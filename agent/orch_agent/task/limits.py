@@ -6,11 +6,10 @@ from typing import Final
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.runtime import Runtime
-from orch_agent.task.setup.container_config import pids_limit, resources
+from orch_agent.task.setup.container_config import resources
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_runtime.config.reader import ConfigReader
-from orch_runtime.config.resources import read_limits
+from orch_runtime.config.resources import check_limits
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LimitsPlan
 
@@ -34,8 +33,9 @@ def limits_of(task: objects.Task) -> LimitsPlan:
         InvalidConfig, TaskFailure: a limit is not valid.
     """
     spec = task.spec.resources
-    document = {**resources(spec.limits, spec.reservations), "pids": {"limit": pids_limit(spec.limits)}}
-    return {**_NONE, **read_limits(ConfigReader(document, "resources"))}
+    limits = resources(spec.limits, spec.reservations)
+    check_limits(limits)
+    return {**_NONE, **limits}
 
 
 async def set_limits(runtime: Runtime, task: objects.Task) -> types.LimitsStatus:

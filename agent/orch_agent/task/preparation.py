@@ -50,6 +50,7 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
+from orch_runtime.config import Mount
 from orch_runtime.plan import OverlayRootfs
 from orch_support import loggers
 from orch_support.cancellation import TaskGroup
@@ -78,7 +79,7 @@ class _Files:
 
     image: ImageInfo
     rootfs: OverlayRootfs
-    mounts: tuple[mounts.OciMount, ...]
+    mounts: tuple[Mount, ...]
     is_adopted: bool = False
     id_shift: IdShift | None = None
     apparmor_profile: str = ""
@@ -322,7 +323,7 @@ class TaskPreparer:
             secrets=dependencies.secrets,
             configs=dependencies.configs,
         )
-        oci_mounts = mounts.build_mounts(
+        task_mounts = mounts.build_mounts(
             task,
             image,
             lower,
@@ -337,12 +338,13 @@ class TaskPreparer:
             write_init_files(upper, lower)
         if shift := userns.id_shift(task, by_default=self._is_userns_default):
             userns.shift_files((bind.source for bind in binds), shift)
-            userns.idmap_mounts(oci_mounts, [mounted[mount.target] for mount in image_mounts(task.spec.container)])
+            images = [mounted[mount.target] for mount in image_mounts(task.spec.container)]
+            task_mounts = tuple(userns.idmapped(mount, images) for mount in task_mounts)
         self.log_path(container_key(task)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
-            mounts.with_files([*oci_mounts, *self._sockets.mounts(task, self.node())], binds),
+            mounts.with_files([*task_mounts, *self._sockets.mounts(task, self.node())], binds),
             id_shift=shift,
             apparmor_profile=self._apparmor.profile_for(task.spec.container.privileges),
             secret_env=tuple(files.secret_variables(task, self.node(), dependencies.secrets, dependencies.configs)),
@@ -383,13 +385,12 @@ class TaskPreparer:
             )
         config = container_config(task, image, arguments, prepared_files.mounts, self.node())
         if not prepared_files.is_adopted:
-            config["process"]["env"] += prepared_files.secret_env  # The last entry of a name wins.
+            config.env += prepared_files.secret_env  # The last entry of a name wins.
             apply_privileges(config, task)
             if prepared_files.id_shift:
                 userns.add_namespace(config, prepared_files.id_shift)
-            if prepared_files.apparmor_profile:
-                config["process"]["apparmorProfile"] = prepared_files.apparmor_profile
-            if problem := hostname_problem(config.get("hostname", "")):
+            config.apparmor_profile = prepared_files.apparmor_profile
+            if problem := hostname_problem(config.hostname):
                 raise TaskFailure(f"{problem}: set a shorter hostname", types.FAILURE_REASON_START)
         return PreparedTask(
             image_id=prepared_files.image.id,

@@ -30,11 +30,11 @@ from orch_runtime.config import (
     CAPABILITIES_WITHOUT_NET_RAW,
     DEFAULT_CAPABILITIES,
     DEFAULT_MOUNTS,
+    ContainerConfig,
+    Mount,
     compile_config,
-    default_config,
 )
 from orch_runtime.config.default_seccomp import default_profile
-from orch_runtime.config.mounts import NO_SYMLINKS_OPTION
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.config.unconfined import unconfine
 from orch_runtime.errors import RuntimeFailure, RuntimeUnavailable
@@ -48,7 +48,6 @@ RUN_TIMEOUT_S = 3600.0
 LINE_BYTES_MAX = 16 * 1024
 _RECONNECT_S = 10.0
 _HOST_FILES = ("/etc/resolv.conf", "/etc/hosts")
-_UNLIMITED = (1 << 64) - 1
 _POLL_S = (0.001, 0.1)
 _STOP_POLL_S = 0.25
 _OOM_SCORE_MAX = 1000
@@ -191,48 +190,41 @@ def _capabilities(command: StepCommand) -> tuple[str, ...]:
 
 
 def _plan(command: StepCommand, container_id: str) -> Plan:
-    config = default_config(
+    settings = command.settings
+    config = ContainerConfig(
         args=command.args,
-        env=command.env,
+        env=list(command.env),
         cwd=command.working_dir,
         hostname="build",
         host_network=command.host_network,
         capabilities=_capabilities(command),
+        # As in Docker, so that sudo works. The flag would protect nothing: a Dockerfile can say USER root.
+        no_new_privileges=False,
+        seccomp=resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local()),
+        rlimits={name.lower(): values for name, values in settings.ulimits.items()},
     )
-    # As in Docker, so that sudo works. The flag would protect nothing: a Dockerfile can say USER root.
-    config["process"]["noNewPrivileges"] = False
-    for namespace in config["linux"]["namespaces"]:
-        if namespace["type"] == "network" and command.network:
-            namespace["path"] = command.network.namespace()
-    settings = command.settings
-    config["mounts"] += [
-        _host_file(path, command)
-        for path in _HOST_FILES
-        if Path(path).exists() or (path == "/etc/hosts" and settings.hosts)
-    ]
+    netns_path = None
+    if command.network and not command.host_network:
+        netns_path = command.network.namespace()
+    for path in _HOST_FILES:
+        has_extra_hosts = path == "/etc/hosts" and settings.hosts
+        if Path(path).exists() or has_extra_hosts:
+            config.mounts.append(_host_file(path, command))
     if settings.shm_bytes:
-        for mount in config["mounts"]:
-            if mount["destination"] == "/dev/shm":  # noqa: S108 -- a mount target
-                options = [option for option in mount["options"] if not option.startswith("size=")]
-                mount["options"] = [*options, f"size={settings.shm_bytes}"]
-    config["process"]["rlimits"] = [
-        {"type": f"RLIMIT_{name.upper()}", "soft": _limit(soft), "hard": _limit(hard)}
-        for name, (soft, hard) in sorted(settings.ulimits.items())
-    ]
-    config["mounts"] += [_mount_entry(mount) for mount in command.mounts]
-    config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
+        config.resize_shm(settings.shm_bytes)
+    config.mounts += [_mount_entry(mount) for mount in command.mounts]
     if command.is_insecure:
         outside(lambda: unconfine(config))  # it lists the node's devices
     rootfs = OverlayRootfs(command.lower_dirs, command.upper_dir, command.work_dir)
     # It reads the kernel's capabilities from /proc.
-    return outside(lambda: compile_config(config, rootfs=rootfs, container_id=container_id, user=command.user or None))
+    return outside(
+        lambda: compile_config(
+            config, rootfs=rootfs, container_id=container_id, netns_path=netns_path, user=command.user
+        )
+    )
 
 
-def _limit(value: int) -> int:
-    return _UNLIMITED if value < 0 else value
-
-
-def _host_file(path: str, command: StepCommand) -> dict[str, object]:
+def _host_file(path: str, command: StepCommand) -> Mount:
     """Returns the bind mount for /etc/hosts or /etc/resolv.conf. It is a copy, so a step cannot lock the host's."""
     original = Path(path)
     text = original.read_text(encoding="utf-8", errors="surrogateescape") if original.exists() else ""
@@ -244,18 +236,15 @@ def _host_file(path: str, command: StepCommand) -> dict[str, object]:
     source = Path(command.work_dir).with_name(original.name)
     source.write_text(text, encoding="utf-8", errors="surrogateescape")
     source.chmod(0o644)
-    options = ["bind", "ro", "nosuid", "nodev", "noexec"]
-    return {"destination": path, "type": "bind", "source": str(source), "options": options}
+    return Mount(path, "bind", str(source), ("ro", "nosuid", "nodev", "noexec"))
 
 
-def _mount_entry(mount: StepMount) -> dict[str, object]:
+def _mount_entry(mount: StepMount) -> Mount:
     access = "ro" if mount.read_only else "rw"
     if not mount.source:
-        options = [access, "nosuid", "nodev", *mount.options]
-        return {"destination": mount.target, "type": "tmpfs", "source": "tmpfs", "options": options}
+        return Mount(mount.target, "tmpfs", options=(access, "nosuid", "nodev", *mount.options))
     # The supervisor opens the source among the node's files, where a link could lead anywhere.
-    options = ["bind", access, "nosuid", "nodev", NO_SYMLINKS_OPTION]
-    return {"destination": mount.target, "type": "bind", "source": mount.source, "options": options}
+    return Mount(mount.target, "bind", mount.source, (access, "nosuid", "nodev"), no_symlinks=True)
 
 
 def _exit_code(state: ContainerState, *, has_quota: bool) -> int:
@@ -298,7 +287,7 @@ def _same_owner_and_mode(first: os.stat_result, other: os.stat_result) -> bool:
 
 
 def _mount_targets(command: StepCommand) -> Iterator[str]:
-    targets = {str(mount["destination"]) for mount in DEFAULT_MOUNTS} | set(_HOST_FILES)
+    targets = {mount.target for mount in DEFAULT_MOUNTS} | set(_HOST_FILES)
     targets |= {mount.target for mount in command.mounts}
     parents = {str(parent) for target in targets for parent in Path(target).parents} - {"/"}
     yield from sorted(targets | parents, key=len, reverse=True)

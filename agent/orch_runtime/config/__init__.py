@@ -1,25 +1,15 @@
-"""OCI runtime configuration: secure defaults, and compilation of config.json into a validated plan."""
+"""Builds plans. The agent or the builder fills in a `ContainerConfig`, and `compile_config` checks all of it."""
 
 from orch_runtime.config.compiler import compile_config
-from orch_runtime.config.defaults import (
-    CAPABILITIES_WITHOUT_NET_RAW,
-    DEFAULT_CAPABILITIES,
-    DEFAULT_DEVICE_RULES,
-    DEFAULT_MASKED_PATHS,
-    DEFAULT_MOUNTS,
-    DEFAULT_READONLY_PATHS,
-    DEFAULT_SYSCTLS,
-    default_config,
-)
+from orch_runtime.config.container import ContainerConfig
+from orch_runtime.config.defaults import CAPABILITIES_WITHOUT_NET_RAW, DEFAULT_CAPABILITIES, DEFAULT_MOUNTS
+from orch_runtime.config.mounts import Mount
 
 __all__ = [
     "CAPABILITIES_WITHOUT_NET_RAW",
     "DEFAULT_CAPABILITIES",
-    "DEFAULT_DEVICE_RULES",
-    "DEFAULT_MASKED_PATHS",
     "DEFAULT_MOUNTS",
-    "DEFAULT_READONLY_PATHS",
-    "DEFAULT_SYSCTLS",
+    "ContainerConfig",
+    "Mount",
     "compile_config",
-    "default_config",
 ]

@@ -1,59 +1,45 @@
-"""Compiles an OCI config.json into a plan.
+"""Checks a container's settings and turns them into a plan.
 
-Unsupported features such as most hooks, SELinux labels and shared propagation are rejected, never silently ignored.
+The supervisor executes a plan as root without checking it again, so whatever could reach the host is refused here.
 """
 
 from __future__ import annotations
 
-import base64
 import marshal
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Sequence
 
-from orch_runtime.config.cache import cached
-from orch_runtime.config.mounts import read_mount, split_stage
-from orch_runtime.config.parts import (
-    check_id,
-    normal_path,
-    read_capabilities,
-    read_devices,
-    read_hook,
-    read_id_maps,
-    read_rlimits,
-    read_sysctls,
-    read_user,
-)
-from orch_runtime.config.reader import ConfigReader
-from orch_runtime.config.resources import read_limits
-from orch_runtime.config.seccomp import compile_filter
+from orch_runtime.config.checks import check_count, check_no_nul, check_range, normal_path
+from orch_runtime.config.container import SHAREABLE_NAMESPACES, ContainerConfig
+from orch_runtime.config.defaults import DEFAULT_SYSCTLS
+from orch_runtime.config.devices import MAX_DEVICES, check_device_rules, device_plan
+from orch_runtime.config.mounts import MountLayout, mount_plan, split_stage
+from orch_runtime.config.process import process_plan
+from orch_runtime.config.resources import check_limits
 from orch_runtime.errors import InvalidConfig
-from orch_runtime.plan import (
-    BindRootfs,
-    FilterPlan,
-    IdRange,
-    LogOptions,
-    MountPlan,
-    OverlayRootfs,
-    Plan,
-    ProcessPlan,
-    RootfsPlan,
-)
+from orch_runtime.plan import BindRootfs, HookPlan, LogOptions, LogPlan, OverlayRootfs, Plan, RootfsPlan
 
 MAX_PLAN_BYTES = 1 << 20
+_MAX_MOUNTS = 1024
+_CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,127}")
+# Sysctls that the IPC namespace isolates from the host (OCI config-linux, "Sysctl").
+_IPC_SYSCTLS = {"kernel.msgmax", "kernel.msgmnb", "kernel.msgmni", "kernel.sem", "kernel.shmall", "kernel.shmmax",
+                "kernel.shmmni", "kernel.shm_rmid_forced"}  # fmt: skip
 
 
 def _rootfs(rootfs: OverlayRootfs | BindRootfs, *, readonly: bool) -> RootfsPlan:
     plan: RootfsPlan = {"kind": "bind", "lower": [], "upper": "", "work": "", "path": "", "readonly": readonly}
     if isinstance(rootfs, BindRootfs):
-        plan["path"] = normal_path(rootfs.path, "rootfs.path")
+        plan["path"] = normal_path("rootfs.path", rootfs.path)
         return plan
     plan["kind"] = "overlay"
     if not rootfs.lower:
         raise InvalidConfig("rootfs.lower", "needs at least one layer")
     if len(rootfs.lower) > 500:
         raise InvalidConfig("rootfs.lower", f"has {len(rootfs.lower)} layers; overlayfs allows 500")
-    plan["lower"] = [normal_path(path, f"rootfs.lower[{n}]") for n, path in enumerate(rootfs.lower)]
-    plan["upper"] = normal_path(rootfs.upper, "rootfs.upper")
-    plan["work"] = normal_path(rootfs.work, "rootfs.work")
+    plan["lower"] = [normal_path("rootfs.lower", path) for path in rootfs.lower]
+    plan["upper"] = normal_path("rootfs.upper", rootfs.upper)
+    plan["work"] = normal_path("rootfs.work", rootfs.work)
     for path in [*plan["lower"], plan["upper"], plan["work"]]:
         if set(path) & set(":,\\"):
             raise InvalidConfig(
@@ -62,124 +48,83 @@ def _rootfs(rootfs: OverlayRootfs | BindRootfs, *, readonly: bool) -> RootfsPlan
     return plan
 
 
-def _terminal(process: ConfigReader) -> list[int] | None:
-    """Returns the terminal size as [rows, columns], or None if the process has no terminal."""
-    size = process.reader("consoleSize")
-    rows, columns = (size.integer(key, 0, 65535, 0) for key in ("height", "width"))
-    size.finish()
-    return [rows, columns] if process.boolean("terminal") else None
+def _check_names(config: ContainerConfig, container_id: str) -> None:
+    if not _CONTAINER_ID.fullmatch(container_id):  # it becomes a file name
+        raise InvalidConfig(
+            "container id",
+            f"{container_id!r} must be 1 to 128 letters, digits, or _ . + -, and start with a letter or digit",
+        )
+    for where, name in (("hostname", config.hostname), ("domainname", config.domainname)):
+        check_no_nul(where, name)
+        if name and "uts" in config.shared_namespaces:
+            raise InvalidConfig(where, "would change the host: the container has no uts namespace of its own")
+        if len(name) > 64:
+            raise InvalidConfig(where, "exceeds the kernel's limit of 64 characters")
 
 
-def _read_process(process: ConfigReader, user: str | None) -> tuple[ProcessPlan, int | None]:
-    """Reads `process`, except for its terminal settings, and returns its plan and oomScoreAdj."""
-    args = process.texts("args", 65536)
-    if not args or not args[0]:
-        raise process.fail("args", "must name a program")
-    env = process.texts("env", 65536)
-    for position, entry in enumerate(env):
-        if "=" not in entry or entry.startswith("="):
-            raise process.fail(f"env[{position}]", "must have the form NAME=value")
-    source = process.reader("capabilities")
-    masks = cached("capabilities", source.raw, lambda: read_capabilities(source))
-    plan: ProcessPlan = {
-        "args": args,
-        "env": env,
-        "cwd": normal_path(process.text("cwd", "/"), process.where("cwd")),
-        "user": read_user(process, user),
-        "capabilities": {
-            "bounding": masks["bounding"],
-            "effective": masks["effective"],
-            "permitted": masks["permitted"],
-            "inheritable": masks["inheritable"],
-            "ambient": masks["ambient"],
-        },
-        "no_new_privileges": process.boolean("noNewPrivileges"),
-        "rlimits": read_rlimits(process),
-        "seccomp": None,
-    }
-    if profile := process.text("apparmorProfile", ""):
-        plan["apparmor"] = profile
-    oom_score_adj = process.integer("oomScoreAdj", -1000, 1000) if process.has("oomScoreAdj") else None
-    process.finish()
-    return plan, oom_score_adj
+def _network_mode(config: ContainerConfig, netns_path: str | None) -> str:
+    if netns_path:
+        return "path"
+    return "host" if config.host_network else "new"
 
 
-_SHAREABLE = ("pid", "ipc", "uts", "cgroup")
+def _namespace_of_sysctl(name: str) -> str | None:
+    if name.startswith("net."):
+        return "network"
+    if name in _IPC_SYSCTLS or name.startswith("fs.mqueue."):
+        return "ipc"
+    if name in ("kernel.domainname", "kernel.hostname"):
+        return "uts"
+    return None
 
 
-def _namespaces(linux: ConfigReader, netns_path: str | None) -> tuple[str, str, list[str]]:
-    """Validates the list of namespaces.
-
-    Returns:
-        The network mode ("new", "path" or "host"), the network namespace path, and the other namespaces that are shared
-            with the host.
-    """
-    found: dict[str, str] = {}
-    for namespace in linux.readers("namespaces"):
-        kind = namespace.text("type")
-        path = namespace.text("path", "")
-        namespace.finish()
-        if kind not in ("pid", "mount", "uts", "ipc", "cgroup", "network", "user"):
-            raise namespace.fail("type", f"{kind!r} namespaces are not supported by this runtime")
-        if kind in found:
-            raise namespace.fail("type", f"{kind} is given twice")
-        if path and kind != "network":
-            raise namespace.fail("path", f"joining an existing {kind} namespace is not supported by this runtime")
-        found[kind] = path
-    if "mount" not in found:
-        raise linux.fail("namespaces", "must have a mount namespace: this runtime always isolates it")
-    if ("user" in found) != linux.has("uidMappings"):
-        raise linux.fail("namespaces", "a user namespace and uidMappings must be given together")
-    shared = [kind for kind in _SHAREABLE if kind not in found]
-    path = netns_path or found.get("network", "")
-    if path:
-        return "path", normal_path(path, "netns_path"), shared
-    return ("new" if "network" in found else "host"), "", shared
+def _sysctls(config: ContainerConfig, network_mode: str) -> list[list[str]]:
+    """Returns each sysctl as [path below /proc/sys, value]. It must belong to a namespace that is not the host's."""
+    settings = config.sysctls
+    if settings is None:
+        settings = {} if config.host_network else DEFAULT_SYSCTLS
+    shared = set(config.shared_namespaces)
+    if network_mode == "host":
+        shared.add("network")
+    sysctls = []
+    for name, value in settings.items():
+        where = f"sysctl {name}"
+        path = name if "/" in name else name.replace(".", "/")
+        namespace = _namespace_of_sysctl(name)
+        if namespace is None or ".." in path.split("/"):
+            raise InvalidConfig(where, "is not namespaced, so it cannot be set for one container")
+        if namespace in shared:
+            raise InvalidConfig(where, f"would change the host: the container has no {namespace} namespace of its own")
+        sysctls.append([path, value])
+    return sysctls
 
 
-def _id_range(linux: ConfigReader) -> IdRange:
-    users, groups = read_id_maps(linux, "uidMappings"), read_id_maps(linux, "gidMappings")
-    if len(users) != 1 or users != groups or users[0][0] != 0:
-        raise linux.fail("uidMappings", "must be one range that starts at containerID 0 and equals gidMappings")
-    _, first, size = users[0]
-    return {"first": first, "size": size}
+def _mount_layout(config: ContainerConfig) -> MountLayout:
+    check_count("mounts", config.mounts, _MAX_MOUNTS)
+    mounts = [mount_plan(mount) for mount in config.mounts]
+    if not config.user_namespace and any(mount["idmap"] for mount in mounts):
+        raise InvalidConfig("mounts", "the option ridmap needs a user namespace")
+    masked = [normal_path("masked path", path) for path in config.masked_paths]
+    readonly = [normal_path("read-only path", path) for path in config.readonly_paths]
+    return split_stage(mounts, masked, readonly)
 
 
-def _check_shared(top: ConfigReader, linux: ConfigReader, shared: list[str]) -> None:
-    """Rejects settings that would change the host through a shared namespace."""
-    if "uts" in shared and (top.text("hostname", "") or top.text("domainname", "")):
-        raise top.fail("hostname", "would change the host: the container has no uts namespace of its own")
-    for name in linux.text_map("sysctl"):
-        if ("ipc" in shared and not name.startswith(("net.", "kernel.domainname", "kernel.hostname"))) or (
-            "uts" in shared and name in ("kernel.domainname", "kernel.hostname")
-        ):
-            raise linux.fail(f"sysctl.{name}", "would change the host: the container shares that namespace with it")
+def _log(log: LogOptions) -> LogPlan:
+    path = normal_path("log.path", log.path)
+    return {"path": path, "max_bytes": log.max_bytes, "max_files": log.max_files, "journal": log.journal}
 
 
-def _read_filter(seccomp: ConfigReader) -> FilterPlan:
-    """Compiles `linux.seccomp`. The result is cached because compiling takes about 20 ms."""
-
-    def compute() -> FilterPlan:
-        program, flags = compile_filter(seccomp.raw, seccomp.where("").rstrip("."))
-        return {"program": base64.b64encode(program).decode(), "flags": flags}
-
-    return cached("seccomp", seccomp.raw, compute)
-
-
-def _paths(linux: ConfigReader, key: str) -> list[str]:
-    source = linux.texts(key)
-    return cached("paths", source, lambda: [normal_path(entry, linux.where(key)) for entry in source])
-
-
-def _mount(entry: ConfigReader) -> MountPlan:
-    # Bind sources differ per container, so caching them would only evict useful entries.
-    if entry.raw.get("type") == "bind":
-        return read_mount(entry)
-    return cached("mount", entry.raw, lambda: read_mount(entry))
+def checked_hook(hook: HookPlan) -> HookPlan:
+    """Returns a hook with a normal path and at least the program's name in `args`. Raises InvalidConfig."""
+    where = f"hook {hook['path']}"
+    path = normal_path(where, hook["path"])
+    check_no_nul(where, *hook["args"], *hook["env"])
+    check_range(f"timeout of {where}", hook["timeout_s"], 1, 3600)
+    return {**hook, "path": path, "args": hook["args"] or [path]}
 
 
 def compile_config(
-    config: Mapping[str, object],
+    config: ContainerConfig,
     *,
     rootfs: OverlayRootfs | BindRootfs,
     container_id: str,
@@ -190,96 +135,61 @@ def compile_config(
     stdin: bool = False,
     groups: Sequence[str] = (),
 ) -> Plan:
-    """Compiles an OCI config into a plan.
+    """Returns the plan of a container.
 
     Args:
-        config: The parsed config.json.
-        rootfs: Overrides `root.path`.
+        config: Its settings.
+        rootfs: Its root file system.
         container_id: The container's ID.
         log: The log file. Without it, output goes to /dev/null unless the request supplies descriptors or clients can
             attach.
         netns_path: A network namespace to join.
-        user: "user" or "user:group", by name or number. It is resolved in the container and overrides `process.user`.
+        user: "user" or "user:group", by name or number. It is resolved in the container. The default is root.
         init: Whether to run an init process as PID 1 that reaps zombies.
         stdin: Whether to keep standard input open for attached clients.
         groups: Supplementary group names, resolved in the container.
 
     Raises:
-        InvalidConfig: A field is invalid or unsupported.
+        InvalidConfig: A setting is invalid or unsupported.
     """
-    top = ConfigReader(config, "")
-    if not top.text("ociVersion").startswith("1."):
-        raise top.fail("ociVersion", "must be a 1.x version of the OCI runtime specification")
-    root = top.reader("root")
-    root.ignore("path")
-    readonly = root.boolean("readonly")
-    root.finish()
-    process_reader = top.reader("process")
-    if not top.has("process"):
-        raise top.fail("process", "is required")
-    terminal = _terminal(process_reader)
-    process, oom_score_adj = _read_process(process_reader, user)
-    linux = top.reader("linux")
-    if linux.has("seccomp"):
-        process["seccomp"] = _read_filter(linux.reader("seccomp"))
-    network, path, shared = _namespaces(linux, netns_path)
-    _check_shared(top, linux, shared)
-    process["user"]["groups"] += groups
-    masked, read_only = _paths(linux, "maskedPaths"), _paths(linux, "readonlyPaths")
-    resources = linux.reader("resources")
-    mounts = [_mount(entry) for entry in top.readers("mounts")]
-    if linux.has("uidMappings"):
-        process["userns"] = _id_range(linux)
-    elif any(mount["idmap"] for mount in mounts):
-        raise top.fail("mounts", "the option ridmap needs a user namespace")
-    stages, key, mounts, masked, read_only = split_stage(mounts, masked, read_only)
-    if linux.text("rootfsPropagation", "rprivate") not in ("private", "rprivate", "slave", "rslave", ""):
-        raise linux.fail("rootfsPropagation", "shared propagation is not supported by this runtime")
-    linux.ignore("cgroupsPath")  # the supervisor places containers below its own cgroup parent
+    _check_names(config, container_id)
+    check_limits(config.limits)
+    check_count("devices", config.devices, MAX_DEVICES)
+    check_device_rules(config.device_rules)
+    if config.oom_score_adj is not None:
+        check_range("oom_score_adj", config.oom_score_adj, -1000, 1000)
+    network_mode = _network_mode(config, netns_path)
+    layout = _mount_layout(config)
     plan: Plan = {
-        "id": check_id(container_id),
-        "annotations": top.text_map("annotations"),
-        "rootfs": _rootfs(rootfs, readonly=readonly),
-        "hostname": top.text("hostname", ""),
-        "domainname": top.text("domainname", ""),
-        "network": network,
-        "netns_path": path,
-        "stage": stages,
-        "stage_key": key,
-        "mounts": mounts,
-        "masked": masked,
-        "readonly": read_only,
-        "devices": read_devices(linux),
-        "sysctls": read_sysctls(linux, network),
-        "process": process,
-        "oom_score_adj": oom_score_adj,
+        "id": container_id,
+        "annotations": dict(config.annotations),
+        "rootfs": _rootfs(rootfs, readonly=config.readonly_rootfs),
+        "hostname": config.hostname,
+        "domainname": config.domainname,
+        "network": network_mode,
+        "netns_path": normal_path("netns_path", netns_path) if netns_path else "",
+        "stage": layout.stages,
+        "stage_key": layout.stage_key(),
+        "mounts": layout.mounts,
+        "masked": layout.masked,
+        "readonly": layout.readonly,
+        "devices": [device_plan(node) for node in config.devices],
+        "sysctls": _sysctls(config, network_mode),
+        "process": process_plan(config, user or "", groups),
+        "oom_score_adj": config.oom_score_adj,
         "init": init,
-        "shared": shared,
-        "terminal": terminal,
+        "shared": [kind for kind in SHAREABLE_NAMESPACES if kind in config.shared_namespaces],
+        "terminal": config.terminal,
         "stdin": stdin,
         "stdin_closable": False,
         "attachable": False,
-        "limits": cached("resources", resources.raw, lambda: read_limits(resources)),
-        "log": None
-        if log is None
-        else {
-            "path": normal_path(log.path, "log.path"),
-            "max_bytes": log.max_bytes,
-            "max_files": log.max_files,
-            "journal": log.journal,
-        },
+        "limits": {**config.limits, "devices": list(config.device_rules)},
+        "log": _log(log) if log else None,
     }
-    if top.has("hooks"):
-        hooks = top.reader("hooks")
-        if hooks.has("createContainer"):
-            plan["hooks"] = list(map(read_hook, hooks.readers("createContainer")))
-        if hooks.has("startContainer"):
-            plan["start_hooks"] = list(map(read_hook, hooks.readers("startContainer")))
-        hooks.finish()
-    linux.finish()
-    top.finish()
-    if len(plan["hostname"]) > 64 or len(plan["domainname"]) > 64:
-        raise top.fail("hostname", "exceeds the kernel's limit of 64 characters")
+    if config.create_hooks:
+        plan["hooks"] = [checked_hook(hook) for hook in config.create_hooks]
+    if config.start_hooks:
+        plan["start_hooks"] = [checked_hook(hook) for hook in config.start_hooks]
     size = len(marshal.dumps(plan, 2))  # type: ignore[arg-type]  # a TypedDict is a dict
     if size > MAX_PLAN_BYTES:
         raise InvalidConfig(

@@ -1,12 +1,9 @@
-"""Container defaults: Docker's, plus a process limit and no-new-privileges."""
+"""The default capabilities, paths, mounts and devices of a container, which follow Docker's."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
-
 from orch_kernel.user_namespace import highest_group
-from orch_runtime.names import DEFAULT_PIDS_LIMIT
+from orch_runtime.config.mounts import SHM_PATH, Mount
 
 # Docker's default set. MKNOD is mitigated by device rules, and NET_RAW by each network's router
 # (docs/internals/runtime.md).
@@ -58,97 +55,28 @@ DEFAULT_SHM_BYTES = 64 * 1024 * 1024
 _TERMINAL_OPTIONS = ("ptmxmode=0666", "mode=0620", "gid=5", "max=512")
 
 
-def _mount(destination: str, kind: str, source: str, *options: str) -> dict[str, Any]:
-    return {"destination": destination, "type": kind, "source": source, "options": list(options)}
-
-
-DEFAULT_MOUNTS: tuple[dict[str, Any], ...] = (
-    _mount("/proc", "proc", "proc", "nosuid", "noexec", "nodev"),
-    _mount("/dev", "tmpfs", "tmpfs", "nosuid", "strictatime", "mode=755", "size=65536k", "nr_inodes=16384"),
-    _mount("/dev/pts", "devpts", "devpts", "nosuid", "noexec", "newinstance", *_TERMINAL_OPTIONS),
-    _mount("/dev/shm", "tmpfs", "shm", "nosuid", "noexec", "nodev", "mode=1777", f"size={DEFAULT_SHM_BYTES}"),  # noqa: S108 -- a mount target
-    _mount("/dev/mqueue", "mqueue", "mqueue", "nosuid", "noexec", "nodev"),
-    _mount("/sys", "sysfs", "sysfs", "nosuid", "noexec", "nodev", "ro"),
-    _mount("/sys/fs/cgroup", "cgroup", "cgroup", "nosuid", "noexec", "nodev", "ro"),
+_DATA_ONLY = ("nosuid", "noexec", "nodev")
+DEFAULT_MOUNTS: tuple[Mount, ...] = (
+    Mount("/proc", "proc", options=_DATA_ONLY),
+    Mount("/dev", "tmpfs", options=("nosuid", "strictatime", "mode=755", "size=65536k", "nr_inodes=16384")),
+    Mount("/dev/pts", "devpts", options=("nosuid", "noexec", "newinstance", *_TERMINAL_OPTIONS)),
+    Mount(SHM_PATH, "tmpfs", "shm", options=(*_DATA_ONLY, "mode=1777", f"size={DEFAULT_SHM_BYTES}")),
+    Mount("/dev/mqueue", "mqueue", options=_DATA_ONLY),
+    Mount("/sys", "sysfs", options=(*_DATA_ONLY, "ro")),
+    Mount("/sys/fs/cgroup", "cgroup", options=(*_DATA_ONLY, "ro")),
 )
 
-
-def _rule(kind: str, major: int | None, minor: int | None, access: str) -> dict[str, Any]:
-    rule: dict[str, Any] = {"allow": True, "type": kind, "access": access}
-    if major is not None:
-        rule["major"] = major
-    if minor is not None:
-        rule["minor"] = minor
-    return rule
-
-
-# Any device node can be created (m), but only these can be opened: null, zero, full, random, urandom, tty, ptmx and
-# pts.
-DEFAULT_DEVICE_RULES: tuple[dict[str, Any], ...] = (
-    {"allow": False, "access": "rwm"},
-    _rule("c", None, None, "m"),
-    _rule("b", None, None, "m"),
-    _rule("c", 1, 3, "rwm"),
-    _rule("c", 1, 5, "rwm"),
-    _rule("c", 1, 7, "rwm"),
-    _rule("c", 1, 8, "rwm"),
-    _rule("c", 1, 9, "rwm"),
-    _rule("c", 5, 0, "rwm"),
-    _rule("c", 5, 2, "rwm"),
-    _rule("c", 136, None, "rwm"),
+#: Any device node can be created (m), but only the standard ones can be opened.
+DEFAULT_DEVICE_RULES: tuple[str, ...] = (
+    "deny a *:* rwm",
+    "allow c *:* m",
+    "allow b *:* m",
+    "allow c 1:3 rwm",  # null
+    "allow c 1:5 rwm",  # zero
+    "allow c 1:7 rwm",  # full
+    "allow c 1:8 rwm",  # random
+    "allow c 1:9 rwm",  # urandom
+    "allow c 5:0 rwm",  # tty
+    "allow c 5:2 rwm",  # ptmx
+    "allow c 136:* rwm",  # pts
 )
-
-
-def default_config(
-    *,
-    args: Sequence[str],
-    env: Sequence[str] = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",),
-    cwd: str = "/",
-    hostname: str = "",
-    readonly_rootfs: bool = False,
-    capabilities: Sequence[str] = DEFAULT_CAPABILITIES,
-    sysctls: Mapping[str, str] | None = None,
-    pids_limit: int = DEFAULT_PIDS_LIMIT,
-    host_network: bool = False,
-) -> dict[str, Any]:
-    """Returns a new OCI config with secure defaults, which the caller may modify.
-
-    `args` is the command and `env` is a list of `NAME=value`. The default sysctls are network settings, so they are
-    omitted with `host_network`.
-    """
-    names = list(capabilities)
-    namespaces = [{"type": kind} for kind in ("pid", "mount", "uts", "ipc", "cgroup")]
-    if not host_network:
-        namespaces.append({"type": "network"})
-    if sysctls is None:
-        sysctls = {} if host_network else DEFAULT_SYSCTLS
-    config: dict[str, Any] = {
-        "ociVersion": "1.2.0",
-        "process": {
-            "terminal": False,
-            "user": {"uid": 0, "gid": 0},
-            "args": list(args),
-            "env": list(env),
-            "cwd": cwd,
-            "capabilities": {
-                "bounding": names,
-                "effective": list(names),
-                "permitted": list(names),
-                # The inheritable and ambient sets stay empty, so that a non-root user cannot gain capabilities through
-                # a file's inheritable set.
-            },
-            "noNewPrivileges": True,
-        },
-        "root": {"path": "rootfs", "readonly": readonly_rootfs},
-        "mounts": [{**mount, "options": [*mount["options"]]} for mount in DEFAULT_MOUNTS],
-        "linux": {
-            "namespaces": namespaces,
-            "resources": {"pids": {"limit": pids_limit}, "devices": [{**rule} for rule in DEFAULT_DEVICE_RULES]},
-            "maskedPaths": list(DEFAULT_MASKED_PATHS),
-            "readonlyPaths": list(DEFAULT_READONLY_PATHS),
-            "sysctl": dict(sysctls),
-        },
-    }
-    if hostname:
-        config["hostname"] = hostname
-    return config

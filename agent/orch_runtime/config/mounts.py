@@ -1,13 +1,12 @@
-"""Parses the `mounts` of an OCI config and selects those that can be staged in advance."""
+"""Checks a container's mounts and selects those that can be staged in advance."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from hashlib import blake2b
 
-from orch_runtime.config.cache import cached
-from orch_runtime.config.parts import normal_path
-from orch_runtime.config.reader import ConfigReader
+from orch_runtime.config.checks import check_count, check_no_nul, normal_path
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import MountPlan, StagePlan
 
@@ -34,82 +33,97 @@ _IGNORED_OPTIONS = {
     "defaults", "newinstance", "async", "atime", "diratime", "norelatime", "nostrictatime", "nolazytime",
     IDMAP_OPTION,
 }  # fmt: skip
-#: An orch extension: `x-orch.subpath=a/b` bind-mounts a path within the source, which may contain symlinks.
-SUBPATH_OPTION = "x-orch.subpath="
-#: An orch extension: the container gets a private copy of the source, which must be a small regular file.
-COPY_OPTION = "x-orch.copy"
-#: An orch extension: the bind mount fails if any component of its source is a symbolic link.
-NO_SYMLINKS_OPTION = "x-orch.nosymlinks"
-#: An orch extension: `x-orch.hide=a/b` masks that path inside a bind mount.
-HIDE_OPTION = "x-orch.hide="
-#: An orch extension: the source is a symbolic link, and the link itself is mounted.
-LINK_OPTION = "x-orch.link"
+_UNSUPPORTED_OPTIONS = {"shared", "rshared", "unbindable", "runbindable", "idmap", "tmpcopyup"}
+SHM_PATH = "/dev/shm"  # noqa: S108 -- a mount target
 FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"}
 # Kernel file systems that do not depend on the rootfs. /sys is excluded because sysfs is tied to the network namespace
 # at mount time, which is unknown until the request arrives.
 STAGED_ROOTS = ("/proc", "/dev", "/sys/fs/cgroup")
 # Staged file systems are mounted by path while the host's files are still visible. Only these targets are safe, because
 # others could traverse a link such as /proc/self/root.
-_STAGED_CHILDREN = ("/dev/pts", "/dev/shm", "/dev/mqueue")  # noqa: S108 -- a mount target
+_STAGED_CHILDREN = ("/dev/pts", SHM_PATH, "/dev/mqueue")
 
 
-def read_mount(reader: ConfigReader) -> MountPlan:
-    """Reads one entry of `mounts`."""
-    target = normal_path(reader.text("destination"), reader.where("destination"))
+@dataclass(frozen=True, slots=True)
+class Mount:
+    """A mount in a container. The fields after `options` apply only to bind mounts."""
+
+    target: str
+    #: "bind", or one of `FILESYSTEMS`.
+    kind: str
+    source: str = ""
+    #: As in mount(8).
+    options: tuple[str, ...] = ()
+    #: A path within the source that is mounted instead. It may contain symbolic links.
+    subpath: str = ""
+    #: Paths within the source that are masked.
+    hidden: tuple[str, ...] = ()
+    #: Whether the container gets a private copy of the source, which must be a small regular file.
+    copy: bool = False
+    #: Whether the source is a symbolic link that is itself mounted.
+    link: bool = False
+    #: Whether the mount fails if any component of its source is a symbolic link.
+    no_symlinks: bool = False
+
+
+def mount_plan(mount: Mount) -> MountPlan:
+    """Returns a mount in the kernel's terms. Raises InvalidConfig."""
+    where = f"mount at {mount.target}"
+    target = normal_path(where, mount.target)
     if target == "/":
-        raise reader.fail("destination", "cannot be '/': the rootfs is mounted there")
-    kind = reader.text("type", "")
-    source = reader.text("source", "")
+        raise InvalidConfig(where, "the target cannot be '/': the rootfs is mounted there")
+    check_count(f"options of the {where}", mount.options, 64)
+    check_no_nul(where, mount.source, mount.subpath, *mount.options, *mount.hidden)
+    kind = _kind(mount, where)
     flags = attributes = propagation = 0
-    data: list[str] = []
-    subpath = ""
-    options = reader.texts("options", 64)
-    bind = kind == "bind"
     recursive = False
-    for position, option in enumerate(options):
-        if option in ("bind", "rbind", COPY_OPTION, LINK_OPTION):
-            bind = True
+    data: list[str] = []
+    for option in mount.options:
+        if option in ("bind", "rbind"):
             recursive = option == "rbind"
         elif option in _FLAGS:
-            flag, attribute, on = _FLAGS[option]
-            flags = flags | flag if on else flags & ~flag
-            attributes = attributes | attribute if on else attributes & ~attribute
+            flag, attribute, is_set = _FLAGS[option]
+            flags = flags | flag if is_set else flags & ~flag
+            attributes = attributes | attribute if is_set else attributes & ~attribute
         elif option in _PROPAGATION:
             propagation = _PROPAGATION[option]
-        elif option in ("shared", "rshared", "unbindable", "runbindable", "idmap", "tmpcopyup"):
-            raise InvalidConfig(f"{reader.where('options')}[{position}]", f"{option} is not supported by this runtime")
-        elif option.startswith(SUBPATH_OPTION):
-            subpath = option.removeprefix(SUBPATH_OPTION)
-        elif option not in _IGNORED_OPTIONS and option != NO_SYMLINKS_OPTION and not option.startswith(HIDE_OPTION):
+        elif option in _UNSUPPORTED_OPTIONS:
+            raise InvalidConfig(where, f"{option} is not supported by this runtime")
+        elif option not in _IGNORED_OPTIONS:
             data.append(option)
-    reader.finish()
-    if bind and kind in FILESYSTEMS:
-        raise reader.fail("options", f"cannot turn a mount of type {kind} into a bind mount")
-    if bind:
+    source = mount.source or kind
+    if kind == "bind":
         if data:
-            raise reader.fail("options", f"{data[0]!r} is not an option of a bind mount")
-        source = normal_path(source, reader.where("source"))
-        kind = "bind"
-    elif kind not in FILESYSTEMS:
-        raise reader.fail("type", f"{kind!r} is not supported; use one of bind, {', '.join(sorted(FILESYSTEMS))}")
-    kind = "cgroup" if kind == "cgroup2" else kind
+            raise InvalidConfig(where, f"{data[0]!r} is not an option of a bind mount")
+        source = normal_path(f"source of the {where}", mount.source)
     return {
         "kind": kind,
-        "source": source or kind,
+        "source": source,
         "target": target,
         "flags": flags,
         "data": ",".join(data),
         "attributes": attributes,
-        "idmap": bind and IDMAP_OPTION in options,
+        "idmap": kind == "bind" and IDMAP_OPTION in mount.options,
         "propagation": propagation,
         "recursive": recursive,
-        "subpath": subpath,
-        "link": LINK_OPTION in options,
-        "copy": COPY_OPTION in options,
-        "no_symlinks": NO_SYMLINKS_OPTION in options,
-        "hidden": [option.removeprefix(HIDE_OPTION) for option in options if option.startswith(HIDE_OPTION)],
+        "subpath": mount.subpath,
+        "link": mount.link,
+        "copy": mount.copy,
+        "no_symlinks": mount.no_symlinks,
+        "hidden": list(mount.hidden),
         "options": [[key, value] for key, _, value in (entry.partition("=") for entry in data)],
     }
+
+
+def _kind(mount: Mount, where: str) -> str:
+    asks_for_bind = "bind" in mount.options or "rbind" in mount.options or mount.copy or mount.link
+    if mount.kind in FILESYSTEMS:
+        if asks_for_bind:  # its source would become a path on the host that no policy has checked
+            raise InvalidConfig(where, f"cannot turn a mount of type {mount.kind} into a bind mount")
+        return "cgroup" if mount.kind == "cgroup2" else mount.kind
+    if mount.kind == "bind" or asks_for_bind:  # mount(8) also accepts the type "none" with the option "bind"
+        return "bind"
+    raise InvalidConfig(where, f"{mount.kind!r} is not supported; use one of bind, {', '.join(sorted(FILESYSTEMS))}")
 
 
 def is_within(path: str, root: str) -> bool:
@@ -117,44 +131,46 @@ def is_within(path: str, root: str) -> bool:
     return path == root or path.startswith(root + "/")
 
 
-def _stage_key(stages: list[StagePlan]) -> str:
-    """Returns a key for the stages.
+@dataclass(frozen=True, slots=True)
+class MountLayout:
+    """The stages, and what remains to be mounted, masked and made read-only once the container is known."""
 
-    It must resist collisions, or a task could get a privileged task's staged mounts.
-    """
-    return blake2b(json.dumps(stages, sort_keys=True).encode(), digest_size=32).hexdigest()
+    stages: list[StagePlan]
+    mounts: list[MountPlan]
+    masked: list[str]
+    readonly: list[str]
+
+    def stage_key(self) -> str:
+        """Returns a key for the stages. It must resist collisions, or a task could get a privileged task's mounts."""
+        return blake2b(json.dumps(self.stages, sort_keys=True).encode(), digest_size=32).hexdigest()
 
 
-def split_stage(
-    mounts: list[MountPlan], masked: list[str], readonly: list[str]
-) -> tuple[list[StagePlan], str, list[MountPlan], list[str], list[str]]:
-    """Separates the mounts that can be prepared before the container is known.
-
-    A bind mount or a non-standard target under a staged root is mounted later. So are the mounts listed after it, to
-    preserve the order in the config.
-
-    Returns:
-        The stages, a key that identifies them, and the remaining mounts, masked paths and read-only paths.
-    """
+def split_stage(mounts: list[MountPlan], masked: list[str], readonly: list[str]) -> MountLayout:
+    """Separates the mounts that can be prepared before the container is known."""
     stages: list[StagePlan] = []
-    rest = list(mounts)
     for root in STAGED_ROOTS:
-        first = next((mount for mount in rest if is_within(mount["target"], root)), None)
-        if first is None or first["target"] != root or first["kind"] == "bind":
+        staged = _stageable(mounts, root)
+        if not staged:
             continue
-        taken: list[MountPlan] = []
-        for mount in rest:
-            if not is_within(mount["target"], root):
-                continue
-            if mount["kind"] == "bind" or (taken and mount["target"] not in _STAGED_CHILDREN):
-                break
-            taken.append(mount)
-        rest = [mount for mount in rest if mount not in taken]
-        over = [mount["target"] for mount in rest]
-        stage_masked = [path for path in masked if is_within(path, root) and path not in over]
+        mounts = [mount for mount in mounts if mount not in staged]
+        # A later mount would cover what the stage did to its target, so that path is protected after it.
+        later_targets = [mount["target"] for mount in mounts]
+        stage_masked = [path for path in masked if is_within(path, root) and path not in later_targets]
         stage_readonly = [path for path in readonly if is_within(path, root)]
         masked = [path for path in masked if path not in stage_masked]
-        readonly = [path for path in readonly if path not in stage_readonly or path in over]
-        stages.append({"target": root, "mounts": taken, "masked": stage_masked, "readonly": stage_readonly})
-    key = cached("stages", stages, lambda: _stage_key(stages))
-    return stages, key, rest, masked, readonly
+        readonly = [path for path in readonly if path not in stage_readonly or path in later_targets]
+        stages.append({"target": root, "mounts": staged, "masked": stage_masked, "readonly": stage_readonly})
+    return MountLayout(stages, mounts, masked, readonly)
+
+
+def _stageable(mounts: list[MountPlan], root: str) -> list[MountPlan]:
+    """Returns the mount at `root` and the standard ones below it. Any other ends the list, to preserve the order."""
+    staged: list[MountPlan] = []
+    for mount in mounts:
+        if not is_within(mount["target"], root):
+            continue
+        standard_targets = _STAGED_CHILDREN if staged else (root,)
+        if mount["kind"] == "bind" or mount["target"] not in standard_targets:
+            break
+        staged.append(mount)
+    return staged

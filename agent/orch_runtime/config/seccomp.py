@@ -1,14 +1,17 @@
-"""Compiles `linux.seccomp` to a BPF program with libseccomp, as runc, crun and systemd do."""
+"""Compiles a seccomp filter to a BPF program with libseccomp, as runc, crun and systemd do."""
 
 from __future__ import annotations
 
 import ctypes
 import errno
 import os
-from collections.abc import Mapping
+from functools import lru_cache
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from orch_kernel.descriptors import memfd_create
-from orch_runtime.config.reader import ConfigReader
+from orch_runtime.config.documents import Text
 from orch_runtime.errors import InvalidConfig, SupervisorRefused
 
 _LIBRARY = "libseccomp.so.2"
@@ -38,9 +41,45 @@ _FLAGS = {
     "SECCOMP_FILTER_FLAG_LOG": 2,
     "SECCOMP_FILTER_FLAG_SPEC_ALLOW": 4,
 }
-_ATTRIBUTE_NO_NEW_PRIVILEGES, _ATTRIBUTE_OPTIMIZE, _BINARY_TREE = 3, 8, 2
+_ATTRIBUTE_NO_NEW_PRIVILEGES = 3
+_ATTRIBUTE_OPTIMIZE = 8
+_BINARY_TREE = 2
 _UNKNOWN_SYSCALL = -1
 _U64 = (1 << 64) - 1
+Errno = Annotated[int, Meta(ge=0, le=4095)]
+
+
+class Argument(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A condition on one argument of a system call."""
+
+    index: Annotated[int, Meta(ge=0, le=5)]
+    op: Text
+    value: int = 0
+    value_two: int = 0
+
+    def __post_init__(self) -> None:
+        """Checks the values, which exceed the signed 64 bits of msgspec's own bounds."""
+        if not (0 <= self.value <= _U64 and 0 <= self.value_two <= _U64):
+            raise ValueError(f"value and valueTwo must be between 0 and {_U64}")
+
+
+class Rule(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """What happens to some system calls."""
+
+    names: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=2048)]
+    action: Text
+    errno_ret: Errno | None = None
+    args: Annotated[tuple[Argument, ...], Meta(max_length=64)] = ()
+
+
+class Filter(Struct, frozen=True):
+    """The rules of a profile that apply to one container."""
+
+    default_action: str
+    default_errno_ret: int | None
+    flags: tuple[str, ...]
+    architectures: tuple[str, ...]
+    rules: tuple[Rule, ...]
 
 
 class _Comparison(ctypes.Structure):
@@ -57,11 +96,13 @@ def _library() -> ctypes.CDLL:
         library = ctypes.CDLL(_LIBRARY)
     except OSError as error:
         raise SupervisorRefused(
-            f"linux.seccomp needs {_LIBRARY}, which cannot be loaded ({error}): install libseccomp2"
+            f"seccomp needs {_LIBRARY}, which cannot be loaded ({error}): install libseccomp2"
         ) from error
     context, number = ctypes.c_void_p, ctypes.c_uint32
-    library.seccomp_init.argtypes, library.seccomp_init.restype = [number], context
-    library.seccomp_release.argtypes, library.seccomp_release.restype = [context], None
+    library.seccomp_init.argtypes = [number]
+    library.seccomp_init.restype = context
+    library.seccomp_release.argtypes = [context]
+    library.seccomp_release.restype = None
     library.seccomp_arch_resolve_name.argtypes = [ctypes.c_char_p]
     library.seccomp_arch_resolve_name.restype = number
     library.seccomp_arch_add.argtypes = [context, number]
@@ -72,43 +113,36 @@ def _library() -> ctypes.CDLL:
     return library
 
 
-def _action(reader: ConfigReader, key: str, errno_key: str) -> int:
-    name = reader.text(key)
-    if name not in _ACTIONS:
-        raise reader.fail(key, f"{name!r} is not supported; use one of {', '.join(_ACTIONS)}")
-    number = reader.integer(errno_key, 0, 4095, errno.EPERM)
+def _number_of(name: str, known: dict[str, int]) -> int:
+    if name not in known:
+        raise InvalidConfig("seccomp", f"{name!r} is not supported; use one of {', '.join(known)}")
+    return known[name]
+
+
+def _action(name: str, error_number: int | None) -> int:
+    action = _number_of(name, _ACTIONS)
     if name in _WITH_ERRNO:
-        return _ACTIONS[name] | number
-    if reader.has(errno_key):
-        raise reader.fail(errno_key, f"does not apply to {name}")
-    return _ACTIONS[name]
+        return action | (errno.EPERM if error_number is None else error_number)
+    if error_number is not None:
+        raise InvalidConfig("seccomp", f"errnoRet and defaultErrnoRet do not apply to {name}")
+    return action
 
 
-def _comparisons(rule: ConfigReader) -> list[list[_Comparison]]:
+def _comparisons(rule: Rule) -> list[list[_Comparison]]:
     """Returns the conditions of each libseccomp rule. As in runc, several conditions on one argument are ORed."""
-    found = []
-    for entry in rule.readers("args", 64):
-        operator = entry.text("op")
-        if operator not in _OPERATORS:
-            raise entry.fail("op", f"{operator!r} is not one of {', '.join(_OPERATORS)}")
-        index = entry.integer("index", 0, 5)
-        value, second = entry.integer("value", 0, _U64), entry.integer("valueTwo", 0, _U64, 0)
-        found.append(_Comparison(index, _OPERATORS[operator], value, second))
+    found = [_Comparison(each.index, _number_of(each.op, _OPERATORS), each.value, each.value_two) for each in rule.args]
     if len({entry.argument for entry in found}) < len(found):
         return [[entry] for entry in found]
     return [found]
 
 
-def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, default: int) -> None:
-    for rule in seccomp.readers("syscalls", 4096):
-        action = _action(rule, "action", "errnoRet")
+def _add_rules(library: ctypes.CDLL, context: int, seccomp: Filter, default: int) -> None:
+    for rule in seccomp.rules:
+        action = _action(rule.action, rule.errno_ret)
         if action == default:
-            continue
+            continue  # libseccomp rejects a rule that repeats the default action
         conditions = _comparisons(rule)
-        names = rule.texts("names", 2048)
-        if not names:
-            raise rule.fail("names", "must name at least one system call")
-        for name in names:
+        for name in rule.names:
             number = int(library.seccomp_syscall_resolve_name(name.encode()))
             if number == _UNKNOWN_SYSCALL:
                 continue  # as in runc, a call that libseccomp does not know gets the default action
@@ -116,42 +150,38 @@ def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, defaul
                 array = (_Comparison * len(comparisons))(*comparisons)
                 result = int(library.seccomp_rule_add_array(context, action, number, len(comparisons), array))
                 if result < 0 and result != -errno.EEXIST:
-                    raise rule.fail("names", f"{name}: libseccomp rejected the rule: {os.strerror(-result)}")
+                    raise InvalidConfig("seccomp", f"{name}: libseccomp rejected the rule: {os.strerror(-result)}")
 
 
-def compile_filter(document: Mapping[str, object], path: str = "linux.seccomp") -> tuple[bytes, int]:
+@lru_cache(maxsize=64)  # compiling takes about 20 ms
+def compile_filter(seccomp: Filter) -> tuple[bytes, int]:
     """Compiles a filter and returns its BPF program and the flags for seccomp(2).
 
     Raises:
         InvalidConfig: The filter is invalid.
         SupervisorRefused: libseccomp is not installed.
     """
-    seccomp = ConfigReader(document, path)
-    default = _action(seccomp, "defaultAction", "defaultErrnoRet")
+    default = _action(seccomp.default_action, seccomp.default_errno_ret)
     flags = 0
-    for name in seccomp.texts("flags", 16):
-        if name not in _FLAGS:
-            raise seccomp.fail("flags", f"{name!r} is not supported; use one of {', '.join(_FLAGS)}")
-        flags |= _FLAGS[name]
-    if seccomp.text("listenerPath", ""):
-        raise seccomp.fail("listenerPath", "is not supported by this runtime")
+    for name in seccomp.flags:
+        flags |= _number_of(name, _FLAGS)
     library = _library()
     context = library.seccomp_init(default)
     if not context:
-        raise InvalidConfig(path, "libseccomp rejected the default action")
+        raise InvalidConfig("seccomp", "libseccomp rejected the default action")
     try:
         library.seccomp_attr_set(context, _ATTRIBUTE_NO_NEW_PRIVILEGES, 0)
         library.seccomp_attr_set(context, _ATTRIBUTE_OPTIMIZE, _BINARY_TREE)
-        for name in seccomp.texts("architectures", 32):
+        for name in seccomp.architectures:
             token = library.seccomp_arch_resolve_name(name.removeprefix("SCMP_ARCH_").lower().encode())
             if not token:
-                raise seccomp.fail("architectures", f"{name!r} is not known to libseccomp")
+                raise InvalidConfig("seccomp", f"the architecture {name!r} is not known to libseccomp")
             library.seccomp_arch_add(context, token)
         _add_rules(library, context, seccomp, default)
         fd = memfd_create("seccomp")
         try:
             if library.seccomp_export_bpf(context, fd) < 0:
-                raise InvalidConfig(path, "libseccomp cannot compile the filter")
+                raise InvalidConfig("seccomp", "libseccomp cannot compile the filter")
             return os.pread(fd, os.fstat(fd).st_size, 0), flags
         finally:
             os.close(fd)

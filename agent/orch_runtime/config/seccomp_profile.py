@@ -1,6 +1,6 @@
-"""Resolves a Docker or Podman seccomp profile to the `linux.seccomp` of one container.
+"""Resolves a Docker or Podman seccomp profile to the filter of one container.
 
-A profile extends `linux.seccomp` with `archMap` and with rules that depend on capabilities, architecture or kernel
+A profile serves many containers and hosts, so its rules may depend on capabilities, architecture or kernel
 version (`includes`, `excludes`). Unknown keys are rejected, because ignoring them could silently weaken the filter.
 """
 
@@ -11,9 +11,12 @@ import os
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
-from orch_runtime.config.reader import ConfigReader
+from msgspec import Meta, Struct
+
+from orch_runtime.config.documents import Text, read_document
+from orch_runtime.config.seccomp import Errno, Filter, Rule
 from orch_runtime.errors import InvalidConfig
 
 #: Maps uname(2) machine names to the Go architecture names that profiles use in conditions.
@@ -28,7 +31,33 @@ _ARCHITECTURES = {
 UNCONFINED = "unconfined"
 MAX_PROFILE_BYTES = 128 << 10
 MAX_RULES = 4096
-MAX_NAMES = 2048
+_Architectures = Annotated[tuple[Text, ...], Meta(max_length=32)]
+
+
+class _ArchitectureFamily(Struct, forbid_unknown_fields=True, rename="camel"):
+    architecture: Text
+    sub_architectures: _Architectures = ()
+
+
+class _Profile(Struct, forbid_unknown_fields=True, rename="camel"):
+    default_action: Text
+    default_errno_ret: Errno | None = None
+    flags: Annotated[tuple[Text, ...], Meta(max_length=16)] = ()
+    architectures: _Architectures | None = None
+    arch_map: Annotated[list[_ArchitectureFamily], Meta(max_length=64)] | None = None
+    #: A rule is read in full only if it applies, so one for other hosts may use what orch does not support.
+    syscalls: Annotated[tuple[dict[str, Any], ...], Meta(max_length=MAX_RULES)] = ()
+
+
+class _Conditions(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    caps: Annotated[tuple[Text, ...], Meta(max_length=64)] = ()
+    arches: Annotated[tuple[Text, ...], Meta(max_length=64)] = ()
+    min_kernel: Annotated[str, Meta(pattern=r"^\d{1,4}\.\d{1,4}(\.\d+)?$")] | None = None
+
+
+class _RuleConditions(Struct):
+    includes: _Conditions = _Conditions()
+    excludes: _Conditions = _Conditions()
 
 
 @dataclass(frozen=True)
@@ -68,98 +97,52 @@ def read_profile(text: str, path: str = "seccomp") -> dict[str, object]:
     return profile
 
 
-def native_architectures(machine: str) -> list[str]:
-    """Returns the architectures that a machine can run, starting with the native one."""
-    return list(_ARCHITECTURES[machine])
-
-
 def resolve_profile(
-    profile: Mapping[str, object], capabilities: Collection[str], host: Host, path: str = "seccomp"
-) -> dict[str, Any]:
-    """Returns the `linux.seccomp` for a container with these capabilities on this host.
+    document: Mapping[str, object], capabilities: Collection[str], host: Host, path: str = "seccomp"
+) -> Filter:
+    """Returns the filter for a container with these capabilities on this host.
 
     Raises:
         InvalidConfig: The profile is invalid.
     """
-    top = ConfigReader(profile, path)
-    resolved: dict[str, Any] = {"defaultAction": top.text("defaultAction")}
-    if top.has("defaultErrnoRet"):
-        resolved["defaultErrnoRet"] = top.integer("defaultErrnoRet", 0, 4095)
-    if top.has("flags"):
-        resolved["flags"] = top.texts("flags", 16)
-    resolved["architectures"] = _architectures(top, host)
-    resolved["syscalls"] = [
-        _rule(rule) for rule in top.readers("syscalls", MAX_RULES) if _applies(rule, capabilities, host)
-    ]
-    top.finish()
-    return resolved
+    profile = read_document(document, _Profile, path)
+    if profile.arch_map is not None and profile.architectures is not None:
+        raise InvalidConfig(f"{path}.archMap", "cannot be combined with architectures")
+    rules = []
+    for position, entry in enumerate(profile.syscalls):
+        where = f"{path}.syscalls[{position}]"
+        conditions = read_document(entry, _RuleConditions, where)
+        is_included = all(_matches(conditions.includes, capabilities, host))
+        is_excluded = any(_matches(conditions.excludes, capabilities, host))
+        if is_included and not is_excluded:
+            rules.append(_rule(entry, where))
+    architectures = _architectures(profile, host)
+    return Filter(profile.default_action, profile.default_errno_ret, profile.flags, architectures, tuple(rules))
 
 
-def _architectures(top: ConfigReader, host: Host) -> list[str]:
-    if top.has("archMap") and top.has("architectures"):
-        raise top.fail("archMap", "cannot be combined with architectures")
-    if not top.has("archMap"):
-        return top.texts("architectures", 32) or native_architectures(host.machine)
-    own = native_architectures(host.machine)
-    found = own[:1]
-    for entry in top.readers("archMap", 64):
-        name, others = entry.text("architecture"), entry.texts("subArchitectures", 32)
-        entry.finish()
-        if name == own[0]:
-            found = [name, *others]
-    return found
+def _architectures(profile: _Profile, host: Host) -> tuple[str, ...]:
+    if profile.arch_map is None:
+        return profile.architectures or _ARCHITECTURES[host.machine]
+    native = _ARCHITECTURES[host.machine][0]
+    compatible = {family.architecture: family.sub_architectures for family in profile.arch_map}
+    return (native, *compatible.get(native, ()))
 
 
-def _rule(rule: ConfigReader) -> dict[str, Any]:
-    if rule.has("name") and rule.has("names"):
-        raise rule.fail("name", "cannot be combined with names")
-    names = [rule.text("name")] if rule.has("name") else rule.texts("names", MAX_NAMES)
-    if not names:
-        raise rule.fail("names", "must name at least one system call")
-    resolved: dict[str, Any] = {"names": names, "action": rule.text("action")}
-    if rule.has("errnoRet"):
-        resolved["errnoRet"] = rule.integer("errnoRet", 0, 4095)
-    rule.ignore("comment")
-    resolved["args"] = [_argument(entry) for entry in rule.readers("args", 64)]
-    rule.finish()
-    return resolved
+def _rule(entry: Mapping[str, object], where: str) -> Rule:
+    fields = {key: value for key, value in entry.items() if key not in ("includes", "excludes", "comment")}
+    if fields.get("name") is not None:  # older profiles have one rule for each call
+        if fields.get("names") is not None:
+            raise InvalidConfig(f"{where}.name", "cannot be combined with names")
+        fields["names"] = [fields.pop("name")]
+    return read_document(fields, Rule, where)
 
 
-def _argument(entry: ConfigReader) -> dict[str, Any]:
-    resolved = {
-        "index": entry.integer("index", 0, 5),
-        "value": entry.integer("value", 0, (1 << 64) - 1, 0),
-        "valueTwo": entry.integer("valueTwo", 0, (1 << 64) - 1, 0),
-        "op": entry.text("op"),
-    }
-    entry.finish()
-    return resolved
-
-
-def _applies(rule: ConfigReader, capabilities: Collection[str], host: Host) -> bool:
-    """Returns whether all of a rule's `includes` and none of its `excludes` match."""
-    includes, excludes = rule.reader("includes"), rule.reader("excludes")
-    included_caps, excluded_caps = includes.texts("caps", 64), excludes.texts("caps", 64)
-    arch = _GO_ARCHITECTURE[host.machine]
-    included_arches, excluded_arches = includes.texts("arches", 64), excludes.texts("arches", 64)
-    newer, older = _kernel(includes), _kernel(excludes)
-    includes.finish()
-    excludes.finish()
-    return (
-        all(name in capabilities for name in included_caps)
-        and not any(name in capabilities for name in excluded_caps)
-        and (not included_arches or arch in included_arches)
-        and arch not in excluded_arches
-        and (newer is None or host.kernel >= newer)
-        and (older is None or host.kernel < older)
-    )
-
-
-def _kernel(conditions: ConfigReader) -> tuple[int, int] | None:
-    if not conditions.has("minKernel"):
-        return None
-    text = conditions.text("minKernel")
-    found = re.fullmatch(r"(\d{1,4})\.(\d{1,4})(?:\.\d+)?", text)
-    if not found:
-        raise conditions.fail("minKernel", f"{text!r} must be a version such as 4.8")
-    return int(found[1]), int(found[2])
+def _matches(conditions: _Conditions, capabilities: Collection[str], host: Host) -> list[bool]:
+    """Returns, for each condition that is given, whether it holds."""
+    matches = [name in capabilities for name in conditions.caps]
+    if conditions.arches:
+        matches.append(_GO_ARCHITECTURE[host.machine] in conditions.arches)
+    if conditions.min_kernel:
+        major, minor = conditions.min_kernel.split(".")[:2]
+        matches.append(host.kernel >= (int(major), int(minor)))
+    return matches

@@ -1,17 +1,16 @@
-"""Turns an OCI configuration into a privileged one, with all capabilities, devices, system calls and paths."""
+"""Makes a container privileged, with all capabilities, devices, system calls and paths."""
 
 from __future__ import annotations
 
 import os
-import stat
-from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from orch_runtime.capabilities import NUMBERS
+from orch_runtime.config.container import ContainerConfig
+from orch_runtime.config.devices import MAX_DEVICES, DeviceNode, device_at
 from orch_runtime.names import SCOPE_VARIABLE
 
-MAX_DEVICES = 1024
 #: Entries in /dev that are private to each container, and the standard devices that every container gets.
 _OWN = frozenset({"pts", "shm", "mqueue", "fd", "stdin", "stdout", "stderr", "core", "console", "ptmx"})
 _STANDARD = frozenset({"null", "zero", "full", "random", "urandom", "tty"})
@@ -28,53 +27,33 @@ def own_capabilities() -> frozenset[str]:
     return frozenset(NUMBERS)
 
 
-def unconfine(config: dict[str, Any], *, keep_seccomp: bool = False) -> None:
-    """Removes the confinement from a configuration whose capability sets are already filled in."""
-    linux = config["linux"]
+def unconfine(config: ContainerConfig, *, keep_seccomp: bool = False) -> None:
+    """Removes the confinement from a configuration whose capabilities are already filled in."""
     if not keep_seccomp:
-        linux.pop("seccomp", None)
-    config["process"]["noNewPrivileges"] = False
+        config.seccomp = None
+    config.no_new_privileges = False
     available = own_capabilities()
-    sets = config["process"]["capabilities"]
-    config["process"]["capabilities"] = {kind: [name for name in sets[kind] if name in available] for kind in sets}
-    linux["maskedPaths"] = []
-    linux["readonlyPaths"] = []
-    linux["resources"]["devices"] = [{"allow": True, "access": "rwm"}]
-    for mount in config["mounts"]:
-        if mount["type"] in ("sysfs", "cgroup"):
-            mount["options"] = ["rw" if option == "ro" else option for option in mount["options"]]
-    linux["devices"] = _host_devices()
+    config.capabilities = [name for name in config.capabilities if name in available]
+    config.masked_paths = ()
+    config.readonly_paths = ()
+    config.device_rules = ["allow a *:* rwm"]
+    for position, mount in enumerate(config.mounts):
+        if mount.kind in ("sysfs", "cgroup"):
+            config.mounts[position] = replace(mount, options=(*mount.options, "rw"))  # the last option wins
+    config.devices = _host_devices()
 
 
-def device_at(path: Path, target: str) -> dict[str, Any] | None:
-    """Returns the OCI entry that maps a host device to `target`, or None if the path is not a device."""
-    try:
-        status = path.stat()
-    except OSError:
-        return None
-    if not (stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode)):
-        return None
-    return {
-        "path": target,
-        "type": "c" if stat.S_ISCHR(status.st_mode) else "b",
-        "major": os.major(status.st_rdev),
-        "minor": os.minor(status.st_rdev),
-        "fileMode": stat.S_IMODE(status.st_mode),
-        "uid": status.st_uid,
-        "gid": status.st_gid,
-    }
-
-
-def _host_devices(directory: Path = Path("/dev")) -> list[dict[str, Any]]:
+def _host_devices(directory: Path = Path("/dev")) -> list[DeviceNode]:
     """Returns all of the node's devices except those that every container has."""
-    found: list[Mapping[str, Any]] = []
+    found = []
     directories = [directory]
     while directories:
         for entry in sorted(directories.pop().iterdir()):
-            if entry.name in _OWN or (entry.parent == directory and entry.name in _STANDARD) or entry.is_symlink():
+            is_in_every_container = entry.name in _OWN or (entry.parent == directory and entry.name in _STANDARD)
+            if is_in_every_container or entry.is_symlink():
                 continue
             if entry.is_dir():
                 directories.append(entry)
-            elif (device := device_at(entry, str(entry))) is not None and len(found) < MAX_DEVICES:
+            elif device := device_at(entry, str(entry)):
                 found.append(device)
-    return [dict(device) for device in found]
+    return found[:MAX_DEVICES]

@@ -131,7 +131,7 @@ def test_read_only_rules_allow_no_writes(tmp_path: Path) -> None:
     with pytest.raises(BindRefused):
         check_source(str(tmp_path), "shop", policy, read_only=False)
     source = check_source(str(tmp_path), "shop", policy, read_only=True)
-    assert "rslave" not in bind_mount(Mount(bind=BindOptions(propagation="rslave")), source, "/x")["options"]
+    assert "rslave" not in bind_mount(Mount(bind=BindOptions(propagation="rslave")), source, "/x").options
     with pytest.raises(TaskFailure, match="not a valid propagation"):
         bind_mount(Mount(bind=BindOptions(propagation="rw")), source, "/x")
     with pytest.raises(TaskFailure, match="does not exist"):

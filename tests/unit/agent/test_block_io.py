@@ -1,7 +1,8 @@
-"""Converting block I/O limits to OCI form."""
+"""Converting block I/O limits for the runtime."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -20,12 +21,13 @@ def test_invalid_block_device_fails_the_task(tmp_path: Path) -> None:
 
 
 def test_device_paths_are_resolved_to_numbers() -> None:
-    """A device is resolved by path, and its limits use the OCI keys."""
+    """A device is resolved by path, and its limits use the runtime's names."""
     disks = [path for path in Path("/dev").iterdir() if path.is_block_device()]
     if not disks:
         pytest.skip("this machine has no disk in /dev")
     limits = Limits(blkio_weight=20, blkio_devices=[BlockDeviceLimit(path=str(disks[0]), weight=10, reads_per_s=7)])
-    found = resources(limits, Resources())["blockIO"]
-    assert found["weight"] == 20
-    assert found["weightDevice"][0]["weight"] == 10
-    assert found["throttleReadIOPSDevice"][0]["rate"] == 7
+    found = resources(limits, Resources())
+    device = disks[0].stat().st_rdev
+    numbers = f"{os.major(device)}:{os.minor(device)}"
+    assert found["block_weight"] == 20
+    assert found["block_devices"] == [[numbers, "weight", 10], [numbers, "riops", 7]]

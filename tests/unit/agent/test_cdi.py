@@ -79,11 +79,11 @@ def test_later_directories_win_and_bad_files_hide_nothing(tmp_path: Path) -> Non
     write(tmp_path / "run/stale.json", "d.com/x", deviceNodes=[{"path": "/dev/gone"}])
     catalogue = CdiSpecifications([f"{tmp_path}/{name}" for name in ("etc", "missing", "run")]).catalogue
     assert [device.name for device in catalogue.devices] == ["a.com/gpu=0"]
-    assert catalogue.edits["a.com/gpu=0"][1].env == ["FROM=run"]
+    assert catalogue.edits["a.com/gpu=0"].own.env == ("FROM=run",)
     reasons = (
         "broken.yaml: not a valid",
         "is prestart, but orch runs only",
-        "mounts[0].source",
+        "source of the mount at /a",
         "/dev/gone is not a device",
     )
     assert all(reason in problem for reason, problem in zip(reasons, catalogue.problems, strict=True))

@@ -38,7 +38,7 @@ def test_users_and_directories_are_read_as_in_docker() -> None:
     """Unset variables leave parts of `user` empty, and the working directory may contain two dots."""
     users = [user_of(specs.ContainerSpec(user=text), IMAGE) for text in (":", ":5", "5:", "5:6")]
     assert users == [None, "0:5", "5", "5:6"]
-    assert container_config(task(working_dir="/a/../b"), IMAGE, ["x"], [], NODE)["process"]["cwd"] == "/b"
+    assert container_config(task(working_dir="/a/../b"), IMAGE, ["x"], [], NODE).cwd == "/b"
 
 
 def test_service_variables_override_the_image() -> None:
@@ -72,8 +72,7 @@ def test_raw_sockets_on_the_hosts_network_must_be_asked_for() -> None:
     """They would show a task all of the node's traffic, such as the tokens of the web page."""
 
     def has_raw_sockets(**container: object) -> bool:
-        sets = container_config(task(**container), IMAGE, ["x"], [], NODE)["process"]["capabilities"]
-        return any("CAP_NET_RAW" in names for names in sets.values())
+        return "CAP_NET_RAW" in container_config(task(**container), IMAGE, ["x"], [], NODE).capabilities
 
     host = {"network": "host"}
     assert has_raw_sockets()
@@ -89,7 +88,7 @@ def test_a_teams_task_has_raw_sockets_only_if_it_asks(added: list[str]) -> None:
     """Asking takes an allowance."""
     owned = task(cap_add=added)
     owned.team = "shop"
-    bounding = container_config(owned, IMAGE, ["x"], [], NODE)["process"]["capabilities"]["bounding"]
+    bounding = container_config(owned, IMAGE, ["x"], [], NODE).capabilities
     assert ("CAP_NET_RAW" in bounding) == bool(added)
 
 
@@ -98,15 +97,21 @@ def test_limits_become_quota_shares_and_memory() -> None:
     desired = resources(
         types.Limits(nano_cpus=500_000_000, memory_bytes=64 << 20), types.Resources(nano_cpus=1_000_000_000)
     )
-    assert desired["cpu"] == {"quota": 50_000, "period": 100_000, "shares": 1024}
-    assert desired["memory"] == {"limit": 64 << 20}
+    assert desired == {
+        "cpu_quota_us": 50_000,
+        "cpu_period_us": 100_000,
+        "cpu_shares": 1024,
+        "memory_bytes": 64 << 20,
+        "memory_swap_bytes": 128 << 20,
+        "pids_max": 4096,
+    }
 
 
 def test_open_files_are_limited_by_default() -> None:
     """The soft limit on open files is 1024 unless the task sets its own."""
-    assert [limit["soft"] for limit in rlimits([]) if limit["type"] == "RLIMIT_NOFILE"] == [1024]
+    assert rlimits([])["nofile"][0] == 1024
     own = rlimits([types.Ulimit(name="nofile", soft=99, hard=-1)])
-    assert own == [{"type": "RLIMIT_NOFILE", "soft": 99, "hard": (1 << 64) - 1}]
+    assert own == {"nofile": (99, -1)}
 
 
 def test_every_configuration_compiles() -> None:

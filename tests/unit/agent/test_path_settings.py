@@ -13,8 +13,7 @@ from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_IMAGE, MOUNT_TYPE_TMPFS, MOUNT_TYPE_VOLUME
-from orch_runtime.config.mounts import read_mount
-from orch_runtime.config.reader import ConfigReader
+from orch_runtime.config.mounts import Mount, mount_plan
 from orch_runtime.errors import InvalidConfig
 
 LABELS = {"up": "../x", "lines": "a\nb", "option": "bind", "nothing": ""}
@@ -96,9 +95,8 @@ def test_usual_settings_are_accepted() -> None:
         assert list(validation.service(service(settings))) == []
 
 
-@pytest.mark.parametrize("option", BIND_OPTIONS)
-def test_runtime_never_binds_for_a_tmpfs(option: str) -> None:
+@pytest.mark.parametrize("fields", [{"options": ("bind",)}, {"options": ("rbind",)}, {"copy": True}, {"link": True}])
+def test_runtime_never_binds_for_a_tmpfs(fields: dict[str, object]) -> None:
     """No option makes the runtime treat the source of a tmpfs as a path."""
-    entry = {"destination": "/m", "type": "tmpfs", "source": "/etc", "options": [option]}
     with pytest.raises(InvalidConfig, match="into a bind mount"):
-        read_mount(ConfigReader(entry, "mounts[0]"))
+        mount_plan(Mount("/m", "tmpfs", "/etc", **fields))

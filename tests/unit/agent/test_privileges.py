@@ -20,6 +20,7 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec, Team
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, DeviceMapping, Mount
 from orch_runtime.capabilities import NUMBERS
+from orch_runtime.config import ContainerConfig
 from orch_runtime.config.unconfined import own_capabilities
 
 NODE = NodeFacts("n1", "one", "linux", "amd64")
@@ -106,7 +107,7 @@ def test_invalid_policy_rules_are_rejected() -> None:
         assert "known: privileged, " in privileges.privilege_problem(word)
 
 
-def make_config(task: Task) -> dict[str, object]:
+def make_config(task: Task) -> ContainerConfig:
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
     apply_privileges(config, task)
     return config
@@ -119,9 +120,8 @@ def test_device_is_created_and_allowed() -> None:
         DeviceMapping(host_path="/dev/full", container_path="/dev/mine", permissions="r")
     )
     config = make_config(task)
-    assert config["linux"]["devices"][0]["path"] == "/dev/mine"  # type: ignore[index]
-    rule = config["linux"]["resources"]["devices"][-1]  # type: ignore[index]
-    assert rule == {"allow": True, "type": "c", "major": 1, "minor": 7, "access": "r"}
+    assert config.devices[0].path == "/dev/mine"
+    assert config.device_rules[-1] == "allow c 1:7 r"
     task.spec.container.devices[0].host_path = "/etc/hosts"
     with pytest.raises(TaskFailure, match="not a device"):
         make_config(task)
@@ -131,16 +131,13 @@ def test_only_privileged_tasks_are_unconfined() -> None:
     """Only a privileged task has all capabilities, all devices and no masked paths."""
     task = Task()
     plain = make_config(task)
-    assert "devices" not in plain["linux"]  # type: ignore[operator]
+    assert not plain.devices
     task.spec.container.privileges.privileged = True
     config = make_config(task)
-    assert config["linux"]["maskedPaths"] == []  # type: ignore[index]
-    assert config["linux"]["resources"]["devices"] == [{"allow": True, "access": "rwm"}]  # type: ignore[index]
-    process = config["process"]
-    assert isinstance(process, dict)
-    effective = set(process["capabilities"]["effective"])
-    assert effective == set(NUMBERS) & own_capabilities(), "no more than the node has itself"
-    assert process["noNewPrivileges"] is False
+    assert not config.masked_paths
+    assert config.device_rules == ["allow a *:* rwm"]
+    assert set(config.capabilities) == set(NUMBERS) & own_capabilities(), "no more than the node has itself"
+    assert config.no_new_privileges is False
 
 
 @pytest.mark.parametrize("asked", ["privileged", "seccomp"])
@@ -149,14 +146,14 @@ def test_seccomp_can_be_disabled(asked: str) -> None:
     task = Task()
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
     apply_privileges(config, task)
-    assert config["linux"]["seccomp"]["defaultAction"] == "SCMP_ACT_ERRNO"
+    assert config.seccomp.default_action == "SCMP_ACT_ERRNO"
     if asked == "privileged":
         task.spec.container.privileges.privileged = True
     else:
         task.spec.container.privileges.seccomp = "unconfined"
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
     apply_privileges(config, task)
-    assert config["linux"].get("seccomp") is None
+    assert config.seccomp is None
 
 
 def test_custom_seccomp_profile() -> None:
@@ -166,7 +163,7 @@ def test_custom_seccomp_profile() -> None:
     task.spec.container.privileges.privileged = True
     config = container_config(task, ImageConfig(), ["sh"], [], NODE)
     apply_privileges(config, task)
-    assert config["linux"]["seccomp"]["defaultAction"] == "SCMP_ACT_ALLOW"
+    assert config.seccomp.default_action == "SCMP_ACT_ALLOW"
     for text, where in (("[]", "seccomp: must be"), ("{", "JSON"), ('{"defaultAction": "a", "rules": [1]}', "rules")):
         task.spec.container.privileges.seccomp = text
         with pytest.raises(TaskFailure, match=where):
@@ -207,10 +204,11 @@ def test_host_namespaces() -> None:
     task.spec.container.device_cgroup_rules.append("c 189:* rw")
     config = container_config(task, ImageConfig(), ["true"], [], NODE)
     apply_privileges(config, task)
-    assert {namespace["type"] for namespace in config["linux"]["namespaces"]} == {"pid", "mount", "cgroup", "network"}
-    assert "hostname" not in config
-    assert [mount["type"] for mount in config["mounts"] if mount["destination"] == "/dev/shm"] == ["bind"]
-    assert config["linux"]["resources"]["devices"][-1] == {"allow": True, "type": "c", "major": 189, "access": "rw"}
+    assert config.shared_namespaces == ["ipc", "uts"]
+    assert not config.host_network
+    assert not config.hostname
+    assert [mount.kind for mount in config.mounts if mount.target == "/dev/shm"] == ["bind"]
+    assert config.device_rules[-1] == "allow c 189:* rw"
 
 
 def test_settings_of_a_newer_version_are_rejected() -> None:

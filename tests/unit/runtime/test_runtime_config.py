@@ -1,29 +1,29 @@
-"""Compilation of OCI configs into plans, including error messages."""
+"""Compilation of a container's settings into plans, including error messages."""
 
 from __future__ import annotations
 
-import contextlib
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.config import DEFAULT_CAPABILITIES, compile_config, default_config
+from orch_runtime.config import DEFAULT_CAPABILITIES, ContainerConfig, Mount, compile_config
+from orch_runtime.config.devices import DeviceNode
+from orch_runtime.config.seccomp import Filter
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import BindRootfs, OverlayRootfs, Plan
 
 ROOTFS = OverlayRootfs(("/l/a", "/l/b"), "/u", "/w")
 
 
-def _compile(config: dict[str, Any], **options: Any) -> Plan:
+def _compile(config: ContainerConfig, **options: Any) -> Plan:
     return compile_config(config, **{"rootfs": ROOTFS, "container_id": "c", **options})
 
 
-def _config() -> dict[str, Any]:
-    return default_config(args=["true"])
+def _config() -> ContainerConfig:
+    return ContainerConfig(args=["true"])
 
 
 def test_default_config_compiles() -> None:
@@ -46,18 +46,18 @@ def test_same_stages_same_key() -> None:
     """Plans that differ only in what is not staged share pooled children."""
     one = _config()
     other = _config()
-    other["process"]["args"] = ["other"]
-    other["mounts"].append({"destination": "/data", "type": "bind", "source": "/data", "options": ["rbind"]})
+    other.args = ["other"]
+    other.mounts.append(Mount("/data", "bind", "/data", ("rbind",)))
     assert _compile(one)["stage_key"] == _compile(other)["stage_key"]
-    other["linux"]["maskedPaths"].remove("/proc/keys")
+    other.masked_paths = [path for path in other.masked_paths if path != "/proc/keys"]
     assert _compile(one)["stage_key"] != _compile(other)["stage_key"]
 
 
 def test_bind_below_a_stage_keeps_its_place() -> None:
     """A bind below /dev or /proc is mounted on top of the staged tree, and is not masked away."""
     config = _config()
-    config["mounts"].append({"destination": "/dev/thing", "type": "bind", "source": "/dev/null", "options": ["bind"]})
-    config["mounts"].append({"destination": "/proc/keys", "type": "bind", "source": "/etc/hosts", "options": ["bind"]})
+    config.mounts.append(Mount("/dev/thing", "bind", "/dev/null", ("bind",)))
+    config.mounts.append(Mount("/proc/keys", "bind", "/etc/hosts", ("bind",)))
     plan = _compile(config)
     assert [mount["target"] for mount in plan["mounts"]] == ["/sys", "/dev/thing", "/proc/keys"]
     assert "/proc/keys" not in plan["stage"][0]["masked"]
@@ -66,39 +66,34 @@ def test_bind_below_a_stage_keeps_its_place() -> None:
 @pytest.mark.parametrize(
     ("change", "where", "what"),
     [
-        (lambda c: c.update(hooks={"prestart": [{}]}), "hooks", "not supported"),
-        (lambda c: c["linux"].update(seccomp={"defaultAction": "x"}), "linux.seccomp.defaultAction", "not supported"),
-        (lambda c: c["process"].update(args=[]), "process.args", "must name a program"),
-        (lambda c: c["process"].update(args="true"), "process.args", "must be a list"),
-        (lambda c: c["process"].update(env=["NOVALUE"]), "process.env[0]", "NAME=value"),
-        (lambda c: c["process"].update(cwd="rel"), "process.cwd", "absolute"),
-        (lambda c: c["process"]["user"].update(uid=-1), "process.user.uid", "between"),
-        (lambda c: c["process"].update(selinuxLabel="x"), "process.selinuxLabel", "not supported"),
-        (lambda c: c["process"]["capabilities"]["bounding"].append("CAP_X"), "capabilities.bounding[14]", "not a cap"),
-        (lambda c: c["linux"]["namespaces"].append({"type": "time"}), "linux.namespaces[6].type", "not supported"),
-        (lambda c: c["linux"]["namespaces"].append({"type": "user"}), "linux.namespaces", "together"),
-        (lambda c: c["linux"]["namespaces"].pop(1), "linux.namespaces", "mount namespace"),
-        (lambda c: (c.update(hostname="x"), c["linux"]["namespaces"].pop(2)), "hostname", "would change the host"),
-        (lambda c: c["linux"]["sysctl"].update({"vm.swappiness": "1"}), "linux.sysctl.vm.swappiness", "namespace"),
-        (lambda c: c["mounts"].append({"destination": "/", "type": "tmpfs"}), "mounts[7].destination", "rootfs"),
-        (lambda c: c["mounts"].append({"destination": "/a/../b", "type": "tmpfs"}), "mounts[7].destination", "'..'"),
-        (lambda c: c["mounts"].append({"destination": "/a", "type": "nfs"}), "mounts[7].type", "not supported"),
-        (
-            lambda c: c["mounts"].append({"destination": "/a", "source": "/b", "options": ["rshared", "bind"]}),
-            "mounts[7].options[0]",
-            "not supported",
-        ),
-        (lambda c: c["linux"]["resources"].update(memory={"limit": 1000}), "memory.limit", "at least"),
-        (lambda c: c["linux"]["resources"].update(memory={"swap": 1 << 30}), "memory.swap", "needs"),
-        (lambda c: c["linux"]["resources"].update(cpu={"burst": 5}), "resources.cpu.burst", "not supported"),
-        (lambda c: c.update(ociVersion="2.0.0"), "ociVersion", "1.x"),
-        (lambda c: c.update(hostname="h" * 65), "hostname", "64"),
+        ({"start_hooks": [{"path": "x", "args": [], "env": [], "timeout_s": 1}]}, "hook x", "absolute"),
+        ({"seccomp": Filter("x", None, (), (), ())}, "seccomp", "not supported"),
+        ({"args": []}, "command", "must name a program"),
+        ({"args": ["a\0"]}, "command", "NUL"),
+        ({"env": ["NOVALUE"]}, "environment[0]", "NAME=value"),
+        ({"cwd": "rel"}, "working_dir", "absolute"),
+        ({"additional_gids": [-1]}, "group_add", "between"),
+        ({"capabilities": ["CAP_X"]}, "capabilities", "not a cap"),
+        ({"rlimits": {"core": (-1, 5)}}, "ulimits.core", "above the hard limit"),
+        ({"hostname": "x", "shared_namespaces": ["uts"]}, "hostname", "would change the host"),
+        ({"hostname": "h" * 65}, "hostname", "64"),
+        ({"sysctls": {"vm.swappiness": "1"}}, "vm.swappiness", "not namespaced"),
+        ({"sysctls": {"kernel.sem": "1"}, "shared_namespaces": ["ipc"]}, "kernel.sem", "would change the host"),
+        ({"sysctls": {"kernel.hostname": "a"}, "shared_namespaces": ["uts"]}, "sysctl", "would change the host"),
+        ({"mounts": [Mount("/", "tmpfs")]}, "mount at /", "rootfs"),
+        ({"mounts": [Mount("/a/../b", "tmpfs")]}, "mount at /a", "'..'"),
+        ({"mounts": [Mount("/a", "nfs")]}, "mount at /a", "not supported"),
+        ({"mounts": [Mount("/a", "bind", "/b", ("rshared",))]}, "mount at /a", "not supported"),
+        ({"mounts": [Mount("/a", "bind", "/b", ("ridmap",))]}, "mounts", "needs a user namespace"),
+        ({"devices": [DeviceNode("/dev/../a", "c", 1, 3)]}, "device /dev", "'..'"),
+        ({"device_rules": ["allow c 1:3 r\na"]}, "device rules", "must have the form"),
+        ({"limits": {"memory_bytes": 1000}}, "memory limit", "at least"),
+        ({"limits": {"memory_swap_bytes": 1 << 30}}, "memswap_limit", "needs"),
     ],
 )
 def test_errors_name_the_field(change: Any, where: str, what: str) -> None:
-    """An invalid or unsupported field is rejected with its JSON path and a reason."""
-    config = _config()
-    change(config)
+    """An invalid or unsupported field is rejected with its name and a reason."""
+    config = replace(_config(), **change)
     with pytest.raises(InvalidConfig) as caught:
         _compile(config)
     assert where in caught.value.path
@@ -126,30 +121,14 @@ def test_bad_rootfs() -> None:
 
 def test_host_network_sysctl_is_refused() -> None:
     """A network sysctl for a container on the host's network would change the host, so it is an error."""
-    config = default_config(args=["true"], host_network=True)
+    config = ContainerConfig(args=["true"], host_network=True)
     assert _compile(config)["network"] == "host"
-    config["linux"]["sysctl"] = {"net.ipv4.ip_forward": "1"}
+    config.sysctls = {"net.ipv4.ip_forward": "1"}
     with pytest.raises(InvalidConfig):
         _compile(config)
 
 
 def test_netns_path() -> None:
-    """A network namespace given by path is joined, whatever the config's list says."""
+    """A network namespace given by path is joined."""
     plan = _compile(_config(), netns_path="/run/netns/x")
     assert (plan["network"], plan["netns_path"]) == ("path", "/run/netns/x")
-
-
-@given(
-    st.recursive(
-        st.none() | st.booleans() | st.integers() | st.text(),
-        lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
-        max_leaves=8,
-    ),
-    st.sampled_from(["process", "linux", "mounts", "root", "hostname", "annotations", "ociVersion", "x"]),
-)
-def test_any_json_compiles_or_is_refused(value: Any, key: str) -> None:
-    """Any JSON value for any key produces either a plan or InvalidConfig."""
-    config = _config()
-    config[key] = value
-    with contextlib.suppress(InvalidConfig):
-        assert _compile(config)["id"] == "c"

@@ -97,7 +97,7 @@ def test_default_filter_fits_the_kernel(capabilities: tuple[str, ...]) -> None:
     assert len(default_filter(*capabilities)) <= 4096 * 8
 
 
-def resolved(**profile: Any) -> dict[str, Any]:
+def resolved(**profile: Any) -> seccomp.Filter:
     return resolve_profile({"defaultAction": "SCMP_ACT_ERRNO", **profile}, ["CAP_KILL"], HOST)
 
 
@@ -118,30 +118,30 @@ def resolved(**profile: Any) -> dict[str, Any]:
 )
 def test_rule_conditions(conditions: dict[str, Any], *, kept: bool) -> None:
     """As in Docker, a rule applies if all of its includes and none of its excludes match."""
-    rules = resolved(syscalls=[{"names": ["read"], "action": "SCMP_ACT_ALLOW", **conditions}])["syscalls"]
+    rules = resolved(syscalls=[{"names": ["read"], "action": "SCMP_ACT_ALLOW", **conditions}]).rules
     assert bool(rules) is kept
 
 
 def test_architectures() -> None:
     """Architectures default to the machine's, come from its archMap entry, or are listed explicitly."""
-    assert resolved()["architectures"] == ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"]
+    assert resolved().architectures == ("SCMP_ARCH_X86_64", "SCMP_ARCH_X86")
     mapped = [
         {"architecture": "SCMP_ARCH_AARCH64"},
         {"architecture": "SCMP_ARCH_X86_64", "subArchitectures": ["SCMP_ARCH_X32"]},
     ]
-    assert resolved(archMap=mapped)["architectures"] == ["SCMP_ARCH_X86_64", "SCMP_ARCH_X32"]
-    assert resolved(architectures=["SCMP_ARCH_X86_64"])["architectures"] == ["SCMP_ARCH_X86_64"]
+    assert resolved(archMap=mapped).architectures == ("SCMP_ARCH_X86_64", "SCMP_ARCH_X32")
+    assert resolved(architectures=["SCMP_ARCH_X86_64"]).architectures == ("SCMP_ARCH_X86_64",)
 
 
 @pytest.mark.parametrize(
     ("profile", "where"),
     [
-        ({"rules": [1]}, "seccomp.rules"),
-        ({"syscalls": [{"action": "SCMP_ACT_ALLOW"}]}, r"syscalls\[0\].names"),
-        ({"syscalls": [{"names": ["read"]}]}, r"syscalls\[0\].action"),
-        ({"syscalls": [{"names": ["read"], "action": "a", "if": 1}]}, r"syscalls\[0\].if"),
+        ({"rules": [1]}, "seccomp: .*`rules`"),
+        ({"syscalls": [{"action": "SCMP_ACT_ALLOW"}]}, r"syscalls\[0\].*`names`"),
+        ({"syscalls": [{"names": ["read"]}]}, r"syscalls\[0\].*`action`"),
+        ({"syscalls": [{"names": ["read"], "action": "a", "if": 1}]}, r"syscalls\[0\].*`if`"),
         ({"syscalls": [{"names": ["read"], "action": "a", "includes": {"minKernel": "new"}}]}, "minKernel"),
-        ({"syscalls": [{"names": ["read"], "action": "a", "includes": {"users": ["x"]}}]}, "includes.users"),
+        ({"syscalls": [{"names": ["read"], "action": "a", "includes": {"users": ["x"]}}]}, "`users`.*includes"),
         ({"archMap": [], "architectures": ["SCMP_ARCH_X86"]}, "archMap"),
     ],
 )
@@ -156,3 +156,11 @@ def test_profile_must_be_a_small_json_object() -> None:
     for text, reason in ((" " * (1 << 20), "limit"), ("{", "JSON"), ("[]", "object"), ("[" * 50_000, "JSON")):
         with pytest.raises(InvalidConfig, match=reason):
             read_profile(text)
+
+
+def test_unset_fields_are_read_as_go_writes_them() -> None:
+    """Null and empty unknown keys are ignored, but a zero is a value."""
+    rule = {"name": "read", "action": "SCMP_ACT_ERRNO", "errnoRet": 0, "args": None, "includes": {"caps": None}}
+    families = [{"architecture": "SCMP_ARCH_X86_64", "subArchitectures": None}]
+    found = resolved(syscalls=[rule], archMap=families, listenerPath="")
+    assert found.rules == (seccomp.Rule(("read",), "SCMP_ACT_ERRNO", 0),)

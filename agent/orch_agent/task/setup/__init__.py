@@ -1,1 +1,1 @@
-"""Builds the parts of a task's container: its OCI configuration, files, mounts and security settings."""
+"""Builds the parts of a task's container: its configuration, files, mounts and security settings."""

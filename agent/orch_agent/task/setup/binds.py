@@ -12,7 +12,7 @@ import sys
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from orch_agent.errors import TaskFailure
 from orch_kernel import KernelError
@@ -33,7 +33,7 @@ from orch_model.access.teams import TeamsByName
 from orch_model.volumes.short_syntax import PROPAGATIONS
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import Team
-from orch_runtime.config.mounts import HIDE_OPTION, NO_SYMLINKS_OPTION
+from orch_runtime.config import Mount
 
 _MAX_LINKS: Final = 40  # path_resolution(7)
 
@@ -177,8 +177,8 @@ def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> l
     ]
 
 
-def bind_mount(mount: types.Mount, source: BindSource, target: str, *, is_on_only_node: bool = False) -> dict[str, Any]:
-    """Returns the OCI mount for a checked source, and creates the source if the mount asks for that.
+def bind_mount(mount: types.Mount, source: BindSource, target: str, *, is_on_only_node: bool = False) -> Mount:
+    """Returns the mount for a checked source, and creates the source if the mount asks for that.
 
     Raises:
         TaskFailure: the source is missing or cannot be created, or the propagation is not valid.
@@ -201,8 +201,8 @@ def bind_mount(mount: types.Mount, source: BindSource, target: str, *, is_on_onl
             raise failure(f"cannot create {source.path}: {os.strerror(error.number)}; create it on the node") from error
         finally:
             os.close(root)
-    options = ["bind" if mount.bind.non_recursive else "rbind", "ro" if mount.read_only else "rw", NO_SYMLINKS_OPTION]
-    # File systems that the node mounts later would propagate into the container as writable mounts.
-    options += [propagation] if source.may_write else ["rprivate"]
-    options += [HIDE_OPTION + directory for directory in source.hidden]
-    return {"destination": target, "type": "bind", "source": source.path, "options": options}
+    if not source.may_write:
+        # File systems that the node mounts later would propagate into the container as writable mounts.
+        propagation = "rprivate"
+    options = ("bind" if mount.bind.non_recursive else "rbind", "ro" if mount.read_only else "rw", propagation)
+    return Mount(target, "bind", source.path, options, hidden=source.hidden, no_symlinks=True)

@@ -1,16 +1,15 @@
-"""Converts a task's spec into an OCI configuration for the runtime."""
+"""Converts a task's spec into a configuration for the runtime."""
 
 from __future__ import annotations
 
-import marshal
 import os
 import posixpath
 import resource
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
@@ -25,19 +24,23 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.config import CAPABILITIES_WITHOUT_NET_RAW, DEFAULT_CAPABILITIES, DEFAULT_SYSCTLS, default_config
+from orch_runtime.config import CAPABILITIES_WITHOUT_NET_RAW, DEFAULT_CAPABILITIES, ContainerConfig, Mount
 from orch_runtime.config.default_seccomp import default_profile
+from orch_runtime.config.defaults import DEFAULT_SYSCTLS
+from orch_runtime.config.resources import MAX_CPU_SHARES, MIN_CPU_QUOTA_US, MIN_CPU_SHARES
+from orch_runtime.config.seccomp import Filter
 from orch_runtime.config.seccomp_profile import UNCONFINED, Host, read_profile, resolve_profile
 from orch_runtime.errors import InvalidConfig
-from orch_runtime.plan import LogOptions
+from orch_runtime.plan import LimitsPlan, LogOptions
 
 CPU_PERIOD_US = 100_000
-_UNLIMITED = (1 << 64) - 1
-_RATES: Final = {
-    "read_bytes_per_s": "throttleReadBpsDevice",
-    "write_bytes_per_s": "throttleWriteBpsDevice",
-    "reads_per_s": "throttleReadIOPSDevice",
-    "writes_per_s": "throttleWriteIOPSDevice",
+#: The kind of limit in a plan for each field of a `BlockDeviceLimit`.
+_BLOCK_LIMITS: Final = {
+    "weight": "weight",
+    "read_bytes_per_s": "rbps",
+    "write_bytes_per_s": "wbps",
+    "reads_per_s": "riops",
+    "writes_per_s": "wiops",
 }
 
 
@@ -45,41 +48,41 @@ def container_config(
     task: objects.Task,
     image: ImageConfig,
     arguments: Sequence[str],
-    mounts: Sequence[Mapping[str, Any]],
+    mounts: Sequence[Mount],
     node: NodeFacts,
-) -> dict[str, Any]:
-    """Returns a task's OCI config.json: the secure defaults with the service's settings applied.
+) -> ContainerConfig:
+    """Returns a task's configuration: the secure defaults with the service's settings applied.
 
     Raises:
         TaskFailure: a setting is not valid, such as an unknown capability.
     """
     spec = task.spec.container
     host_network = spec.namespaces.network == "host"
-    limits = task.spec.resources.limits
     added = ["ALL"] if spec.privileges.privileged else spec.cap_add
-    config = default_config(
-        args=list(arguments),
+    granted = capabilities(added, spec.cap_drop, raw_sockets=not host_network and not task.team)
+    config = ContainerConfig(
+        args=arguments,
         env=process.environment(task, image, node),
         cwd=posixpath.normpath(posixpath.join("/", spec.working_dir or image.working_dir or "")),
+        terminal=[0, 0] if spec.tty else None,
+        additional_gids=[int(group) for group in spec.groups if group.isdecimal()],
+        annotations=dict(spec.oci_annotations),
         hostname=task_hostname(task, node),
-        readonly_rootfs=spec.read_only_root,
-        capabilities=capabilities(added, spec.cap_drop, raw_sockets=not host_network and not task.team),
-        sysctls=_sysctls(spec, shares_network=host_network or bool(task.partner_task_id)),
-        pids_limit=pids_limit(limits),
+        domainname=spec.domainname,
         host_network=host_network,
+        sysctls=_sysctls(spec, shares_network=host_network or bool(task.partner_task_id)),
+        readonly_rootfs=spec.read_only_root,
+        capabilities=granted,
+        no_new_privileges=not spec.privileges.allow_new_privileges,
+        limits=resources(task.spec.resources.limits, task.spec.resources.reservations),
+        rlimits=rlimits(spec.ulimits),
+        oom_score_adj=spec.oom_score_adj if spec.HasField("oom_score_adj") else None,
+        seccomp=seccomp(spec.privileges.seccomp, tuple(granted)),
     )
-    if spec.domainname:
-        config["domainname"] = spec.domainname
-    config["process"]["noNewPrivileges"] = not spec.privileges.allow_new_privileges
-    config["process"]["terminal"] = spec.tty
-    config["process"]["rlimits"] = rlimits(spec.ulimits)
-    config["process"]["user"]["additionalGids"] = [int(group) for group in spec.groups if group.isdecimal()]
-    if spec.HasField("oom_score_adj"):
-        config["process"]["oomScoreAdj"] = spec.oom_score_adj
-    config["annotations"] = dict(spec.oci_annotations)
-    config["mounts"] = [*_with_shm(config["mounts"], spec, mounts), *mounts]
-    config["linux"]["resources"].update(resources(limits, task.spec.resources.reservations))
-    config["linux"]["seccomp"] = seccomp(spec.privileges.seccomp, config["process"]["capabilities"]["bounding"])
+    config.resize_shm(spec.shm_size_bytes or defaults.SHM_SIZE_BYTES)  # tmpfs treats 0 as unlimited.
+    own_targets = {mount.target for mount in mounts}
+    config.mounts = [mount for mount in config.mounts if mount.target not in own_targets]
+    config.mounts += mounts
     return config
 
 
@@ -119,7 +122,8 @@ def _capability(name: str) -> str:
     return full
 
 
-def seccomp(profile: str, granted: Sequence[str]) -> dict[str, Any] | None:
+@lru_cache(maxsize=64)
+def seccomp(profile: str, granted: tuple[str, ...]) -> Filter | None:
     """Returns the seccomp filter for a JSON profile, the default filter for "", or None for "unconfined".
 
     Raises:
@@ -128,64 +132,66 @@ def seccomp(profile: str, granted: Sequence[str]) -> dict[str, Any] | None:
     if profile == UNCONFINED:
         return None
     try:
-        return marshal.loads(_seccomp(profile, tuple(granted)))  # type: ignore[no-any-return] # noqa: S302 -- written below
+        document = read_profile(profile) if profile else default_profile()
+        return resolve_profile(document, granted, Host.local())
     except InvalidConfig as error:
         raise TaskFailure(f"security_opt: {error}", types.FAILURE_REASON_START) from error
 
 
-@lru_cache(maxsize=64)
-def _seccomp(profile: str, granted: tuple[str, ...]) -> bytes:
-    return marshal.dumps(
-        resolve_profile(read_profile(profile) if profile else default_profile(), granted, Host.local())
-    )
-
-
-def rlimits(ulimits: Sequence[types.Ulimit]) -> list[dict[str, Any]]:
+def rlimits(ulimits: Sequence[types.Ulimit]) -> dict[str, tuple[int, int]]:
     """Returns a task's rlimits: the requested ones plus a default for nofile.
 
     The default is capped at the node's own limit. Requested limits are passed to the runtime unchanged.
     """
     own_hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     hard = defaults.NOFILE_HARD if own_hard == resource.RLIM_INFINITY else min(defaults.NOFILE_HARD, own_hard)
-    chosen = {"RLIMIT_NOFILE": (min(defaults.NOFILE_SOFT, hard), hard)}
+    chosen = {"nofile": (min(defaults.NOFILE_SOFT, hard), hard)}
     for ulimit in ulimits:
-        soft = _UNLIMITED if ulimit.soft < 0 else ulimit.soft
-        chosen[f"RLIMIT_{ulimit.name.upper()}"] = (soft, _UNLIMITED if ulimit.hard < 0 else ulimit.hard)
-    return [{"type": kind, "soft": soft, "hard": hard_limit} for kind, (soft, hard_limit) in sorted(chosen.items())]
+        chosen[ulimit.name.lower()] = (ulimit.soft, ulimit.hard)
+    return chosen
 
 
-def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, Any]:
-    """Returns the memory, CPU and block I/O sections of ``linux.resources``.
+def resources(limits: types.Limits, reservations: types.Resources) -> LimitsPlan:
+    """Returns the limits of a task's cgroup.
 
-    As in Docker, a CPU limit becomes a quota per 100 ms and a reservation becomes shares (1024 per CPU).
+    Raises:
+        TaskFailure: a path is not a block device on this node.
     """
-    result: dict[str, Any] = {}
-    memory: dict[str, int] = {}
+    return {
+        **_memory_limits(limits, reservations),
+        **_cpu_limits(limits, reservations),
+        **_block_io_limits(limits),
+        "pids_max": pids_limit(limits),
+    }
+
+
+def _memory_limits(limits: types.Limits, reservations: types.Resources) -> LimitsPlan:
+    plan: LimitsPlan = {}
     if limits.memory_bytes:
-        memory["limit"] = limits.memory_bytes
-        if limits.HasField("memory_swap_bytes"):
-            memory["swap"] = limits.memory_swap_bytes
-    if reservations.memory_bytes:
-        memory["reservation"] = min(reservations.memory_bytes, limits.memory_bytes or reservations.memory_bytes)
-    if memory:
-        result["memory"] = memory
-    cpu: dict[str, int] = {}
-    if limits.cpu_quota_us:
-        cpu["quota"] = limits.cpu_quota_us
-        cpu["period"] = limits.cpu_period_us or CPU_PERIOD_US
-    elif limits.nano_cpus:
-        cpu["quota"] = max(limits.nano_cpus * CPU_PERIOD_US // 1_000_000_000, 1000)
-        cpu["period"] = CPU_PERIOD_US
+        plan["memory_bytes"] = limits.memory_bytes
+        # As in Docker, this is memory plus swap and defaults to twice the memory limit.
+        total_bytes = limits.memory_swap_bytes or 2 * limits.memory_bytes
+        plan["memory_swap_bytes"] = total_bytes if limits.memory_bytes > 0 else -1
+    if reserved := reservations.memory_bytes:
+        plan["memory_reservation_bytes"] = min(reserved, limits.memory_bytes or reserved)
+    return plan
+
+
+def _cpu_limits(limits: types.Limits, reservations: types.Resources) -> LimitsPlan:
+    """As in Docker, a CPU limit becomes a quota per 100 ms and a reservation becomes shares (1024 per CPU)."""
+    plan: LimitsPlan = {}
     shares = limits.cpu_shares or (reservations.nano_cpus * 1024 // 1_000_000_000)
     if shares:
-        cpu["shares"] = min(max(shares, 2), 262_144)
-    if cpu:
-        result["cpu"] = cpu
+        plan["cpu_shares"] = min(max(shares, MIN_CPU_SHARES), MAX_CPU_SHARES)
+    if limits.cpu_quota_us:
+        plan["cpu_quota_us"] = limits.cpu_quota_us
+        plan["cpu_period_us"] = limits.cpu_period_us or CPU_PERIOD_US
+    elif limits.nano_cpus:
+        plan["cpu_quota_us"] = max(limits.nano_cpus * CPU_PERIOD_US // 1_000_000_000, MIN_CPU_QUOTA_US)
+        plan["cpu_period_us"] = CPU_PERIOD_US
     if limits.cpuset:
-        result.setdefault("cpu", {})["cpus"] = limits.cpuset
-    if limits.blkio_weight or limits.blkio_devices:
-        result["blockIO"] = block_io(limits)
-    return result
+        plan["cpus"] = limits.cpuset
+    return plan
 
 
 def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
@@ -199,45 +205,26 @@ def _sysctls(spec: specs.ContainerSpec, *, shares_network: bool) -> dict[str, st
     return {**base, **spec.sysctls}
 
 
-def _with_shm(
-    base: list[dict[str, Any]], spec: specs.ContainerSpec, own: Sequence[Mapping[str, Any]]
-) -> list[dict[str, Any]]:
-    """Returns the default mounts that the task does not override, with /dev/shm at the requested size."""
-    replaced = {mount["destination"] for mount in own}
-    retained = [mount for mount in base if mount["destination"] not in replaced]
-    size = spec.shm_size_bytes or defaults.SHM_SIZE_BYTES  # tmpfs treats 0 as unlimited.
-    for mount in retained:
-        if mount["destination"] == "/dev/shm":  # noqa: S108 -- a mount target
-            options = [option for option in mount["options"] if not option.startswith("size=")]
-            mount["options"] = [*options, f"size={size}"]
-    return retained
+def _block_io_limits(limits: types.Limits) -> LimitsPlan:
+    plan: LimitsPlan = {}
+    if limits.blkio_weight:
+        plan["block_weight"] = limits.blkio_weight
+    numbers = {device.path: _block_device_numbers(device.path) for device in limits.blkio_devices}
+    for field, kind in _BLOCK_LIMITS.items():
+        for device in limits.blkio_devices:
+            if value := getattr(device, field):
+                plan.setdefault("block_devices", []).append([numbers[device.path], kind, value])
+    return plan
 
 
-def block_io(limits: types.Limits) -> dict[str, Any]:
-    """Returns the ``linux.resources.blockIO`` section.
-
-    Raises:
-        TaskFailure: a path is not a block device on this node.
-    """
-    result: dict[str, Any] = {"weight": limits.blkio_weight} if limits.blkio_weight else {}
-    for device in limits.blkio_devices:
-        numbers = _numbers(device.path)
-        if device.weight:
-            result.setdefault("weightDevice", []).append({**numbers, "weight": device.weight})
-        for field, key in _RATES.items():
-            if rate := getattr(device, field):
-                result.setdefault(key, []).append({**numbers, "rate": rate})
-    return result
-
-
-def _numbers(path: str) -> dict[str, int]:
+def _block_device_numbers(path: str) -> str:
     try:
         status = Path(path).stat()
     except OSError as error:
         raise TaskFailure(f"blkio_config: {path}: {error.strerror}", types.FAILURE_REASON_START) from error
     if not stat.S_ISBLK(status.st_mode):
         raise TaskFailure(f"blkio_config: {path} is not a block device on this node", types.FAILURE_REASON_START)
-    return {"major": os.major(status.st_rdev), "minor": os.minor(status.st_rdev)}
+    return f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
 
 
 def stop_signal(task: objects.Task, image: ImageConfig) -> int:

@@ -1,4 +1,4 @@
-"""Applies the edits of a task's CDI devices to its OCI configuration."""
+"""Applies the edits of a task's CDI devices to its configuration."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ from pathlib import PurePosixPath
 from typing import Any
 
 from orch_agent.errors import TaskFailure
-from orch_agent.host.cdi import Catalogue, Edits, device_nodes
+from orch_agent.host.cdi import Catalogue
+from orch_agent.host.cdi_format import Edits
 from orch_model.devices import claim
 from orch_model.services.runs import awaits_start
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_START
+from orch_runtime.config import ContainerConfig
 
 
-def apply_devices(config: dict[str, Any], task: Task, catalogue: Catalogue) -> dict[str, list[Any]]:
+def apply_devices(config: ContainerConfig, task: Task, catalogue: Catalogue) -> dict[str, list[Any]]:
     """Adds the device nodes, mounts, variables, groups and hooks of the task's devices. Each is added once.
 
     Returns:
@@ -30,26 +32,56 @@ def apply_devices(config: dict[str, Any], task: Task, catalogue: Catalogue) -> d
     if reason or len(devices) != len(task.assigned_devices):
         wanted = ", ".join(each.name for each in task.assigned_devices) or "its devices"
         raise TaskFailure(f"the task cannot have {wanted}: the node's devices have changed", FAILURE_REASON_START)
-    edits: list[Edits] = [catalogue.edits[device.name][part] for part in (0, 1) for device in devices]
-    try:
-        nodes = {node["path"]: node for each in edits for node in device_nodes(each)}
-    except LookupError as error:
-        raise TaskFailure(str(error), FAILURE_REASON_START) from error
-    linux, process = config["linux"], config["process"]
-    for node in nodes.values():
-        if (access := node.pop("access")) != "none":
-            numbers = {key: node[key] for key in ("type", "major", "minor")}
-            linux["resources"]["devices"].append({"allow": True, "access": access, **numbers})
-    linux["devices"] = [*nodes.values(), *linux.get("devices", ())]
-    entries = (*process["env"], *(entry for each in edits for entry in each.env))
-    process["env"] = list({entry.partition("=")[0]: entry for entry in entries}.values())
-    process["user"]["additionalGids"] += sorted({gid for each in edits for gid in each.gids})
-    mounts = {mount["destination"]: mount for each in edits for mount in each.mounts}
-    config["mounts"] = sorted(
-        [*config["mounts"], *mounts.values()], key=lambda mount: len(PurePosixPath(mount["destination"]).parts)
-    )
+    # A device's own edits come last, so that they override those of its whole specification.
+    edits = [catalogue.edits[device.name].common for device in devices]
+    edits += [catalogue.edits[device.name].own for device in devices]
+    _add_nodes(config, edits)
+    _add_variables(config, edits)
+    _add_mounts(config, edits)
+    gids = {gid for each in edits for gid in each.additional_gids}
+    config.additional_gids += sorted(gids - {0})  # CDI ignores 0
+    return _add_hooks(config, edits)
+
+
+def _add_nodes(config: ContainerConfig, edits: list[Edits]) -> None:
+    nodes = {}
+    permissions = {}
+    for each in edits:
+        for entry in each.device_nodes:
+            try:
+                node = entry.resolve()
+            except LookupError as error:
+                raise TaskFailure(str(error), FAILURE_REASON_START) from error
+            nodes[node.path] = node
+            permissions[node.path] = entry.permissions or "rwm"
+    for path, access in permissions.items():
+        if access != "none":
+            config.device_rules.append(nodes[path].allow_rule(access))
+    config.devices = [*nodes.values(), *config.devices]
+
+
+def _add_variables(config: ContainerConfig, edits: list[Edits]) -> None:
+    added = [entry for each in edits for entry in each.env]
+    by_name = {entry.partition("=")[0]: entry for entry in (*config.env, *added)}
+    config.env = list(by_name.values())
+
+
+def _add_mounts(config: ContainerConfig, edits: list[Edits]) -> None:
+    by_target = {entry.container_path: entry.mount() for each in edits for entry in each.mounts}
+    config.mounts += by_target.values()
+    # Parents come first, so that no mount hides one below it.
+    config.mounts.sort(key=lambda mount: len(PurePosixPath(mount.target).parts))
+
+
+def _add_hooks(config: ContainerConfig, edits: list[Edits]) -> dict[str, list[Any]]:
+    """Adds the runtime's hooks. Returns the others as they appear in a bundle's config.json."""
     on_node: dict[str, list[Any]] = {}
-    for name, hook in {repr(entry): entry for each in edits for entry in each.hooks}.values():
-        hooks = on_node if name in ("poststart", "poststop") else config.setdefault("hooks", {})
-        hooks.setdefault(name, []).append(hook)
+    for hook in dict.fromkeys(hook for each in edits for hook in each.hooks):
+        if hook.hook_name == "createContainer":
+            config.create_hooks.append(hook.plan())
+        elif hook.hook_name == "startContainer":
+            config.start_hooks.append(hook.plan())
+        else:
+            entry = {"path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout}
+            on_node.setdefault(hook.hook_name, []).append(entry)
     return on_node

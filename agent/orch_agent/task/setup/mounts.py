@@ -6,7 +6,6 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.binds import BindSource, bind_mount
@@ -25,31 +24,24 @@ from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, FileSy
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION
-
-OciMount = dict[str, Any]
+from orch_runtime.config import Mount
 
 
-def bind_file(bind: BindFile) -> OciMount:
-    """Returns the OCI mount for a task file.
+def bind_file(bind: BindFile) -> Mount:
+    """Returns the mount for a task file.
 
     Writable files are private copies, so they cannot use up the node's space.
     """
-    access = "ro" if bind.read_only else COPY_OPTION
-    return {
-        "destination": bind.target,
-        "type": "bind",
-        "source": str(bind.source),
-        "options": ["bind", access, "nosuid", "nodev", "rprivate"],
-    }
+    options = ("ro" if bind.read_only else "rw", "nosuid", "nodev", "rprivate")
+    return Mount(bind.target, "bind", str(bind.source), options, copy=not bind.read_only)
 
 
-def with_files(mounts: Sequence[OciMount], files: Sequence[BindFile]) -> tuple[OciMount, ...]:
+def with_files(mounts: Sequence[Mount], files: Sequence[BindFile]) -> tuple[Mount, ...]:
     """Appends the task's files to its mounts. They come last, so that no volume or tmpfs hides a secret or config.
 
     A mount at exactly the path of a file, such as /etc/hosts, replaces that file.
     """
-    taken = {mount["destination"] for mount in mounts}
+    taken = {mount.target for mount in mounts}
     return (*mounts, *(bind_file(file) for file in files if file.target not in taken))
 
 
@@ -107,7 +99,7 @@ def build_mounts(
     mounted: Mapping[str, Path],
     binds: Mapping[int, BindSource],
     has_quota: bool = False,
-) -> tuple[OciMount, ...]:
+) -> tuple[Mount, ...]:
     """Creates the task's volumes and returns its mounts, sorted by target.
 
     `mounted` has the mount points of images and of volumes with driver options, by target. `binds` has the checked
@@ -116,7 +108,7 @@ def build_mounts(
     Raises:
         TaskFailure: a source is missing or not usable, or its team's quota allows no further volumes.
     """
-    mounts: dict[str, OciMount] = {}
+    mounts: dict[str, Mount] = {}
     volume = partial(_volume, lower_dirs=lower_dirs, volumes=volumes, task=task, has_quota=has_quota)
     for position, mount in enumerate(task.spec.container.mounts):
         target = os.path.normpath(expand(mount.target, task, node))
@@ -147,7 +139,7 @@ def build_mounts(
     return tuple(mounts[target] for target in sorted(mounts))
 
 
-def _tmpfs(mount: types.Mount, target: str) -> OciMount:
+def _tmpfs(mount: types.Mount, target: str) -> Mount:
     options = ["nosuid", "nodev", *map(tmpfs_option, mount.tmpfs.options)]
     if mount.tmpfs.size_bytes:
         options.append(f"size={mount.tmpfs.size_bytes}")
@@ -155,7 +147,7 @@ def _tmpfs(mount: types.Mount, target: str) -> OciMount:
         options.append(f"mode={mount.tmpfs.mode:o}")
     if mount.read_only:
         options.append("ro")
-    return {"destination": target, "type": "tmpfs", "source": "tmpfs", "options": options}
+    return Mount(target, "tmpfs", options=tuple(options))
 
 
 def _check_copy(volumes: VolumeStore, name: str, task: objects.Task, node: NodeFacts) -> None:
@@ -194,7 +186,7 @@ def _volume(
     task: objects.Task,
     has_quota: bool,
     point: Path | None = None,
-) -> OciMount:
+) -> Mount:
     labels = {**mount.volume.labels, **({} if mount.source else {ANONYMOUS_LABEL: ""})}
     is_kept = bool(mount.source) or is_standalone(task)
     if creator_key(name):
@@ -219,11 +211,8 @@ def _volume(
     return _bind_part(str(point or volume.path), mount.volume.subpath, target, read_only=mount.read_only)
 
 
-def _bind_part(source: str, subpath: str, target: str, *, read_only: bool) -> OciMount:
-    options = ["rbind", "ro" if read_only else "rw", "rprivate"]
-    if subpath:
-        options.append(SUBPATH_OPTION + subpath)
-    return {"destination": target, "type": "bind", "source": source, "options": options}
+def _bind_part(source: str, subpath: str, target: str, *, read_only: bool) -> Mount:
+    return Mount(target, "bind", source, ("rbind", "ro" if read_only else "rw", "rprivate"), subpath=subpath)
 
 
 def _check_subpath(directory: str, subpath: str, what: str) -> None:

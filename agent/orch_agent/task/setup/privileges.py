@@ -1,11 +1,10 @@
-"""Checks a task's privileges against the node's policy and applies them to its OCI configuration."""
+"""Checks a task's privileges against the node's policy and applies them to its configuration."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.binds import BindRefused, BindSource, NodePolicy, check_source
@@ -16,7 +15,11 @@ from orch_model.compatibility import has_unknown_fields
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
-from orch_runtime.config.unconfined import MAX_DEVICES, device_at, unconfine
+from orch_runtime.config import ContainerConfig, Mount
+from orch_runtime.config.container import SHAREABLE_NAMESPACES
+from orch_runtime.config.devices import MAX_DEVICES, DeviceNode, device_at
+from orch_runtime.config.mounts import SHM_PATH
+from orch_runtime.config.unconfined import unconfine
 
 
 def check_policy(task: objects.Task, policy: NodePolicy, node: NodeFacts) -> dict[int, BindSource]:
@@ -63,70 +66,46 @@ def _refusal(what: str) -> TaskFailure:
     return TaskFailure(f"this node does not allow {what}", types.FAILURE_REASON_POLICY)
 
 
-def apply_privileges(config: dict[str, Any], task: objects.Task) -> None:
+def apply_privileges(config: ContainerConfig, task: objects.Task) -> None:
     """Adds the task's devices and host namespaces to a configuration, and unconfines it if the task is privileged.
 
     Raises:
         TaskFailure: a device does not exist.
     """
     spec = task.spec.container
-    linux = config["linux"]
     _share_namespaces(config, spec.namespaces)
-    devices = [device for mapping in spec.devices for device in _mapped(mapping)]
+    mapped = []
+    for mapping in spec.devices:
+        for device in _mapped(mapping):
+            mapped.append(device)
+            config.device_rules.append(device.allow_rule(mapping.permissions or "rwm"))
+    config.device_rules += [f"allow {rule}" for rule in spec.device_cgroup_rules]
     if spec.privileges.privileged:
         unconfine(config, keep_seccomp=bool(spec.privileges.seccomp))
-        devices = [*linux["devices"], *devices]
-    else:
-        linux["resources"]["devices"] += [
-            {
-                "allow": True,
-                "type": device["type"],
-                "major": device["major"],
-                "minor": device["minor"],
-                "access": access,
-            }
-            for mapping in spec.devices
-            for device, access in ((entry, mapping.permissions or "rwm") for entry in _mapped(mapping))
-        ]
-        linux["resources"]["devices"] += [_device_rule(text) for text in spec.device_cgroup_rules]
-    if devices:
-        linux["devices"] = list({device["path"]: device for device in devices}.values())
+    # A privileged task has the node's devices, but one that it maps to the same path wins.
+    by_path = {device.path: device for device in (*config.devices, *mapped)}
+    config.devices = list(by_path.values())
 
 
-def _share_namespaces(config: dict[str, Any], modes: types.NamespaceModes) -> None:
-    """Removes the namespaces that the task shares with the node, and the settings that would modify them."""
-    shared = {kind for kind in ("pid", "ipc", "uts", "cgroup") if getattr(modes, kind) == "host"}
-    config["linux"]["namespaces"] = [
-        namespace for namespace in config["linux"]["namespaces"] if namespace["type"] not in shared
-    ]
-    if "uts" in shared:
-        config.pop("hostname", None)
-    if "ipc" in shared:
-        shm = "/dev/shm"  # noqa: S108 -- a mount target
-        mounts = [mount for mount in config["mounts"] if mount["destination"] != shm]
-        config["mounts"] = [
-            *mounts,
-            {"destination": shm, "type": "bind", "source": shm, "options": ["rbind", "nosuid", "noexec", "nodev"]},
-        ]
+def _share_namespaces(config: ContainerConfig, modes: types.NamespaceModes) -> None:
+    """Sets the namespaces that the task shares with the node, and removes the settings that would modify them."""
+    config.shared_namespaces = [kind for kind in SHAREABLE_NAMESPACES if getattr(modes, kind) == "host"]
+    if modes.uts == "host":
+        config.hostname = ""
+    if modes.ipc == "host":
+        # POSIX shared memory consists of files, which the IPC namespace does not cover.
+        config.mounts = [mount for mount in config.mounts if mount.target != SHM_PATH]
+        config.mounts.append(Mount(SHM_PATH, "bind", SHM_PATH, ("rbind", "nosuid", "noexec", "nodev")))
 
 
-def _device_rule(text: str) -> dict[str, Any]:
-    """Converts a rule such as ``c 189:* rwm`` to OCI form."""
-    kind, numbers, access = text.split()
-    major, _, minor = numbers.partition(":")
-    rule: dict[str, Any] = {"allow": True, "type": kind, "access": access}
-    rule.update({name: int(value) for name, value in (("major", major), ("minor", minor)) if value != "*"})
-    return rule
-
-
-def _mapped(mapping: types.DeviceMapping) -> Iterator[dict[str, Any]]:
+def _mapped(mapping: types.DeviceMapping) -> Iterator[DeviceNode]:
     """Yields the mapped device, or every device below a mapped directory."""
     target = mapping.container_path or mapping.host_path
     # Use the path that was checked: ".." after a link would resolve elsewhere.
     source = Path(privileges.normal_path(mapping.host_path))
     if os.path.isdir(source):  # noqa: PTH112 -- Path.is_dir raises if a name is too long
         for path in sorted(source.rglob("*"))[:MAX_DEVICES]:
-            if (found := device_at(path, f"{target}/{path.relative_to(source)}")) is not None:
+            if found := device_at(path, f"{target}/{path.relative_to(source)}"):
                 yield found
         return
     found = device_at(source, target)

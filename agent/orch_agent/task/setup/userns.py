@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from orch_agent.errors import TaskFailure
 from orch_agent.id_ranges import RANGE_SIZE, IdShift
-from orch_agent.task.setup.mounts import OciMount
 from orch_kernel.user_namespace import in_user_namespace
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_runtime.config import ContainerConfig, Mount
 from orch_runtime.config.mounts import IDMAP_OPTION
 
 
@@ -40,15 +40,13 @@ def shift_files(paths: Iterable[Path], shift: IdShift) -> None:
             os.chown(path, shift.to_host(status.st_uid), shift.to_host(status.st_gid))
 
 
-def idmap_mounts(mounts: Iterable[OciMount], images: Collection[Path]) -> None:
-    """Marks volumes and binds as idmapped, except for mounted `images`: the kernel cannot idmap an overlay."""
-    for mount in mounts:
-        if mount["type"] == "bind" and Path(mount["source"]) not in images:
-            mount["options"].append(IDMAP_OPTION)
+def idmapped(mount: Mount, images: Collection[Path]) -> Mount:
+    """Marks a volume or bind as idmapped, unless it is one of the mounted `images`: an overlay cannot be idmapped."""
+    if mount.kind == "bind" and Path(mount.source) not in images:
+        return replace(mount, options=(*mount.options, IDMAP_OPTION))
+    return mount
 
 
-def add_namespace(config: dict[str, Any], shift: IdShift) -> None:
-    """Adds the user namespace to an OCI configuration."""
-    linux = config["linux"]
-    linux["namespaces"].append({"type": "user"})
-    linux["uidMappings"] = linux["gidMappings"] = [{"containerID": 0, "hostID": shift.root, "size": RANGE_SIZE}]
+def add_namespace(config: ContainerConfig, shift: IdShift) -> None:
+    """Gives a container its user namespace."""
+    config.user_namespace = {"first": shift.root, "size": RANGE_SIZE}
