@@ -33,6 +33,7 @@ def _call(command: int, name: str, attributes: bytes) -> tuple[int, bytes]:
 def _load(program: bytes) -> int:
     code = create_string_buffer(program, len(program))
     licence = create_string_buffer(b"Apache-2.0", 16)
+    # The zeros turn off the verifier's log, and leave the kernel version and the flags unset.
     attributes = struct.pack(
         "=IIQQIIQII", _TYPE_CGROUP_DEVICE, len(program) // 8, addressof(code), addressof(licence),
         0, 0, 0, 0, 0,
@@ -45,7 +46,7 @@ def _attached(group_fd: int) -> list[int]:
     ids = create_string_buffer(b"", 4 * _MAX_PROGRAMS)
     attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, addressof(ids), _MAX_PROGRAMS, 0)
     _, response = _call(_PROG_QUERY, "query device rules", attributes)
-    count = struct.unpack_from("=I", response, 24)[0]
+    count = struct.unpack_from("=I", response, 24)[0]  # the kernel overwrites _MAX_PROGRAMS
     return list(struct.unpack_from(f"={count}I", ids.raw))
 
 
@@ -67,8 +68,8 @@ def replace_device_program(directory: str, program: bytes) -> None:
             "attach device rules",
             struct.pack("=IIII", group, loaded, _ATTACH_CGROUP_DEVICE, _ALLOW_MULTI),
         )
-        for number in before:
-            old, _ = _call(_PROG_GET_FD_BY_ID, "open device rules", struct.pack("=III", number, 0, 0))
+        for program_id in before:
+            old, _ = _call(_PROG_GET_FD_BY_ID, "open device rules", struct.pack("=III", program_id, 0, 0))
             opened.append(old)
             _call(_PROG_DETACH, "detach device rules", struct.pack("=IIII", group, old, _ATTACH_CGROUP_DEVICE, 0))
     finally:

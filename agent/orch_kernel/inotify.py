@@ -8,7 +8,11 @@ from ctypes import c_char_p, c_int, c_uint
 
 from orch_kernel.calls import function, raise_errno
 
-IN_MODIFY, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_ONESHOT = 0x2, 0x80, 0x100, 0x200, 0x80000000
+IN_MODIFY = 0x2
+IN_MOVED_TO = 0x80
+IN_CREATE = 0x100
+IN_DELETE = 0x200
+IN_ONESHOT = 0x80000000
 #: The watch of the event that says that events were lost.
 OVERFLOW = -1
 _EVENT = struct.Struct("iIII")
@@ -18,21 +22,25 @@ _add_watch = function("inotify_add_watch", c_int, c_char_p, c_uint)
 
 def create() -> int:
     """Returns the non-blocking descriptor of a new instance."""
-    if (fd := _init(os.O_CLOEXEC | os.O_NONBLOCK)) < 0:
+    fd = _init(os.O_CLOEXEC | os.O_NONBLOCK)
+    if fd < 0:
         raise_errno("create", "an inotify instance")
     return int(fd)
 
 
 def add_watch(fd: int, path: str, mask: int) -> int:
     """Returns the number of the path's watch, which may have existed before."""
-    if (watch := _add_watch(fd, os.fsencode(path), mask)) < 0:
+    watch = _add_watch(fd, os.fsencode(path), mask)
+    if watch < 0:
         raise_errno("watch", path)
     return int(watch)
 
 
 def read_watches(fd: int) -> set[int]:
     """Reads events from a readable descriptor, and returns their watches."""
-    data, position, watches = os.read(fd, 65536), 0, set()
+    data = os.read(fd, 65536)
+    watches = set()
+    position = 0
     while position < len(data):
         watch, _, _, name_bytes = _EVENT.unpack_from(data, position)
         watches.add(watch)

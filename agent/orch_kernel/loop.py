@@ -38,6 +38,7 @@ class Loop:
         self._handlers: dict[int, Callable[[int], None]] = {}
         #: The descriptors that were forgotten in this iteration. A new one may have their number already.
         self._forgotten: set[int] = set()
+        #: A heap of (deadline, order of creation, timer). A cancelled timer stays until it reaches the top.
         self._timers: list[tuple[float, int, Timer]] = []
         self._order = itertools.count()
         self._soon: deque[Callable[[], None]] = deque()
@@ -102,20 +103,30 @@ class Loop:
                     handler(flags)
                 except Exception as failure:
                     self._report(failure)
-        active = bool(events)
-        now = time.monotonic()
-        while self._timers and self._timers[0][0] <= now:
-            timer = heapq.heappop(self._timers)[2]
-            if timer.action is not None:
-                active = True
-                self._guarded(timer.action)
-        for _ in range(len(self._soon)):
+        has_run_timer = self._run_due_timers()
+        for _ in range(len(self._soon)):  # what these callbacks add waits for the next iteration
             self._guarded(self._soon.popleft())
         if not events and self._idle:
             step = self._idle.popleft()
-            self._guarded(lambda: self._idle.append(step) if step() else None)
-        if self.on_quiet is not None:
-            self._quiet_work_pending = active or bool(self._guarded(self.on_quiet))
+            if self._guarded(step):
+                self._idle.append(step)
+        if self.on_quiet is None:
+            return
+        if events or has_run_timer:
+            self._quiet_work_pending = True
+        else:
+            self._quiet_work_pending = bool(self._guarded(self.on_quiet))
+
+    def _run_due_timers(self) -> bool:
+        """Returns whether any timer has run."""
+        has_run = False
+        now = time.monotonic()
+        while self._timers and self._timers[0][0] <= now:
+            _, _, timer = heapq.heappop(self._timers)
+            if timer.action is not None:
+                has_run = True
+                self._guarded(timer.action)
+        return has_run
 
     def _wait_s(self) -> float:
         if self._soon or self._idle:

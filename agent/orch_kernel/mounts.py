@@ -48,6 +48,8 @@ MOVE_MOUNT_T_EMPTY_PATH = 0x40
 FSCONFIG_SET_FLAG = 0
 FSCONFIG_SET_STRING = 1
 FSCONFIG_CMD_CREATE = 6
+_FSOPEN_CLOEXEC = 1
+_FSMOUNT_CLOEXEC = 1
 
 MOUNT_ATTR_RDONLY = 1
 MOUNT_ATTR_NOSUID = 2
@@ -178,6 +180,7 @@ def _create_target(root_fd: int, path: str, *, directory: bool, max_symlinks: in
                 max_symlinks -= 1
                 if max_symlinks < 0:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+                # An absolute link starts again at the root.
                 while target.startswith("/") and len(opened) > 1:
                     os.close(opened.pop())
                 names += _names(target)
@@ -249,7 +252,7 @@ def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: i
     Raises:
         KernelError: The kernel rejected the file system or an option.
     """
-    context = int(_fsopen(SYS_FSOPEN, kind.encode(), 1))
+    context = int(_fsopen(SYS_FSOPEN, kind.encode(), _FSOPEN_CLOEXEC))
     if context < 0:
         raise_errno("fsopen", kind)
     try:
@@ -262,7 +265,7 @@ def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: i
         if _fsconfig(SYS_FSCONFIG, context, FSCONFIG_CMD_CREATE, None, None, 0) < 0:
             number = get_errno()
             raise KernelError(f"create file system {kind}", number, _kernel_message(context))
-        fd = int(_fsmount(SYS_FSMOUNT, context, 1, attributes))
+        fd = int(_fsmount(SYS_FSMOUNT, context, _FSMOUNT_CLOEXEC, attributes))
         if fd < 0:
             raise_errno("fsmount", kind)
         return fd

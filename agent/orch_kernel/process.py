@@ -67,11 +67,13 @@ def clone3(flags: int, cgroup_fd: int = -1) -> tuple[int, int]:
         KernelError: clone3 failed.
     """
     pidfd = c_int(-1)
+    # The kernel refuses an exit signal together with CLONE_PARENT.
     exit_signal = 0 if flags & CLONE_PARENT else SIGCHLD
     into = 0
     if cgroup_fd >= 0:
         flags |= CLONE_INTO_CGROUP
         into = cgroup_fd
+    # struct clone_args: flags, pidfd, two thread IDs, exit_signal, five unused fields, cgroup.
     arguments = create_string_buffer(
         struct.pack("=11Q", flags | CLONE_PIDFD, addressof(pidfd), 0, 0, exit_signal, 0, 0, 0, 0, 0, into), 88
     )
@@ -183,11 +185,9 @@ def create_files_as(owner: int) -> None:
 def set_ambient(mask: int) -> None:
     """Sets the ambient capabilities to `mask`. Each must be permitted and inheritable."""
     prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL)
-    number = 0
-    while mask >> number:
+    for number in range(mask.bit_length()):
         if mask >> number & 1:
             prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, number)
-        number += 1
 
 
 def exit_status_of_pidfd(pidfd: int) -> int | None:
@@ -209,6 +209,7 @@ def stat_fields(pid: int | str) -> list[bytes]:
     """Returns the fields of /proc/PID/stat from the third on (proc_pid_stat(5)), or none if the process is gone."""
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            # The second field is the program's name in parentheses, and may itself hold any character.
             return file.read(4096).rpartition(b")")[2].split()
     except OSError:
         return []

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 _FLAGS = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 # The first attempt asks the holder to give up its lease. A file server does that at once.
-_LEASE_ATTEMPTS, _LEASE_PAUSE_S = 10, 0.02
+_LEASE_ATTEMPTS = 10
+_LEASE_PAUSE_S = 0.02
 
 
 def reopen(found: int, name: str, flags: int = os.O_RDONLY) -> int:

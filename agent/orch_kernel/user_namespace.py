@@ -29,4 +29,5 @@ def highest_group() -> int:
             ranges = [[int(number) for number in line.split()] for line in file]
     except FileNotFoundError:
         return _HIGHEST_GROUP
-    return min(max((first + count - 1 for first, _, count in ranges), default=0), _HIGHEST_GROUP)
+    highest = max((first + count - 1 for first, _, count in ranges), default=0)
+    return min(highest, _HIGHEST_GROUP)

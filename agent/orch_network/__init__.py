@@ -1,7 +1,7 @@
 """The network process, which turns a node's desired network state into kernel state.
 
 - ``netd``: the entry point.
-- ``protocol``: the operations and values that the agent sends, which ``validation`` checks.
+- ``protocol``: the operations and values that the agent sends, which ``fields`` and ``validation`` check.
 - ``server``: the control socket, its operations and reconciliation.
 - ``dns``: the DNS server that answers the queries of tasks.
 - ``datapath``: routers, overlays, load balancing and task namespaces.

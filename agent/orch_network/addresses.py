@@ -42,6 +42,7 @@ class Family:
 IPV4 = Family(2, 4, "IPv4", bytes(4))
 IPV6 = Family(10, 16, "IPv6", bytes(16))
 _EXAMPLES = {IPV4: "10.0.1.5", IPV6: "fd00:1::5"}
+#: The shortest and the longest prefix length, and an example.
 _SUBNETS = {IPV4: (8, 30, "10.0.1.0/24"), IPV6: (16, 126, "fd00:1::/64")}
 
 
@@ -103,8 +104,8 @@ def parse_subnet(text: str, description: str, family: Family = IPV4) -> Subnet:
     The prefix length must be 8 to 30 (IPv6: 16 to 126), and the host bits must be zero.
     """
     low, high, example = _SUBNETS[family]
-    address, slash, length_text = text.partition("/")
-    if not slash or not length_text.isdecimal() or not low <= int(length_text) <= high:
+    address, _, length_text = text.partition("/")
+    if not length_text.isdecimal() or not low <= int(length_text) <= high:
         raise InvalidRequest(
             f"{description}: {text!r} is not an {family.name} subnet of prefix length {low} to {high}; "
             f"write it as {example}"

@@ -23,5 +23,6 @@ def write_event(priority: int, event: str, **values: object) -> None:
             line = f"<{priority}>network: {json.dumps(record)}"
         else:
             line = json.dumps({"time": round(time.time(), 3), **record})
-        if select.select([], [2], [], 0)[1]:
+        _, writable, _ = select.select([], [2], [], 0)
+        if writable:
             os.write(2, f"{line}\n".encode())

@@ -96,7 +96,7 @@ class Netd:
         )
         listener = self._listener(inherited_fds)
         restore(self.controller, inherited_fds)
-        for name, fd in inherited_fds.items():
+        for name, fd in inherited_fds.items():  # no task has adopted these
             os.close(fd)
             self._keeper.drop(name)
         self._prepare_node()
@@ -126,6 +126,7 @@ class Netd:
 
     def run(self) -> None:
         """Serves requests until the process is stopped."""
+        # Python resumes an interrupted epoll call, so a signal must also wake the loop.
         wake_read, wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
-from itertools import filterfalse
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -197,13 +196,18 @@ class Service(Value, frozen=True):
         """Returns ``patch`` with this service's other tasks added, except for those in ``removed``."""
         gone = patch.task_ids.union(removed)
         endpoints = [task for task in self.endpoints if task.task_id not in gone]
-        kept = {text for task in endpoints for text in (task.address, task.address6)} if self.avoided else ()
+        starting = [task for task in self.starting if task.task_id not in gone]
+        remotes = [task for task in self.remotes if task.task_id not in gone]
+        avoided = []
+        if self.avoided:
+            kept = {text for task in endpoints for text in (task.address, task.address6)}
+            avoided = [text for text in self.avoided if text in kept]
         return replace(
             patch,
             endpoints=(*endpoints, *patch.endpoints),
-            starting=(*[task for task in self.starting if task.task_id not in gone], *patch.starting),
-            remotes=(*[task for task in self.remotes if task.task_id not in gone], *patch.remotes),
-            avoided=(*[text for text in self.avoided if text in kept], *patch.avoided),
+            starting=(*starting, *patch.starting),
+            remotes=(*remotes, *patch.remotes),
+            avoided=(*avoided, *patch.avoided),
         )
 
     @property
@@ -220,9 +224,12 @@ class Service(Value, frozen=True):
 
 def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
     """Returns the items that were removed and those that were added. Objects that are in both cost very little."""
-    before, after = (dict(zip(map(id, items), items, strict=True)) for items in (old, new))
+    # A patched service shares most of its tasks with the previous version. Identity finds those without hashing them.
+    before = dict(zip(map(id, old), old, strict=True))
+    after = dict(zip(map(id, new), new, strict=True))
     removed = dict.fromkeys(before[key] for key in before.keys() - after.keys())
-    added = dict.fromkeys(map(after.__getitem__, filterfalse(before.__contains__, after)))
+    added = dict.fromkeys(item for key, item in after.items() if key not in before)
+    # An item that was sent again is a new object, but no change.
     return [item for item in removed if item not in added], [item for item in added if item not in removed]
 
 

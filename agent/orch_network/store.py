@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -25,6 +25,23 @@ T = TypeVar("T")
 
 _MIN_COMPACTION_BYTES = 64 << 10
 _MAX_JOURNAL_BYTES = 64 << 20
+
+
+class _Line(NamedTuple):
+    """The place of a line in the journal, including its newline."""
+
+    offset: int
+    length: int
+
+
+def _size_of(lines: Iterable[_Line]) -> int:
+    return sum(line.length for line in lines)
+
+
+def _write_all(fd: int, data: bytes) -> None:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(fd, view) :]
 
 
 class DesiredStateStore:
@@ -39,8 +56,8 @@ class DesiredStateStore:
         self._directory = directory
         self._path = f"{directory}/journal"
         self._on_bad_line = on_bad_line
-        #: The offset and length of each object's line and of its amendments, including the newline.
-        self._lines: dict[str, list[tuple[int, int]]] = {}
+        #: Each object's line, followed by its amendments.
+        self._lines: dict[str, list[_Line]] = {}
         self._live_bytes = 0
         os.makedirs(directory, mode=0o700, exist_ok=True)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -60,10 +77,11 @@ class DesiredStateStore:
     def _index_line(self, line: bytes, offset: int) -> None:
         key, tab, text = line[:-1].partition(b"\t")
         name = key.decode("utf-8", "replace")
-        if not text.startswith(tab) or not tab:
-            self._live_bytes -= sum(length for _, length in self._lines.pop(name, ()))
+        is_amendment = text.startswith(b"\t")
+        if not is_amendment:
+            self._live_bytes -= _size_of(self._lines.pop(name, ()))
         if tab:
-            self._lines.setdefault(name, []).append((offset, len(line)))
+            self._lines.setdefault(name, []).append(_Line(offset, len(line)))
             self._live_bytes += len(line)
 
     def save(self, kind: str, key: str, value: object) -> None:
@@ -73,7 +91,7 @@ class DesiredStateStore:
     def amend(self, kind: str, key: str, change: object, whole: object) -> None:
         """Records a change of a large object. Once the changes outweigh the object, it is saved as a ``whole``."""
         lines = self._lines.get(f"{kind}+{key}")
-        if lines and sum(length for _, length in lines) < 2 * lines[0][1]:
+        if lines and _size_of(lines) < 2 * lines[0].length:
             self._append(f"{kind}+{key}", b"\t\t" + msgspec.json.encode(change))
         else:
             self.save(kind, key, whole)
@@ -88,10 +106,8 @@ class DesiredStateStore:
         line = name.encode() + text + b"\n"
         if self._is_torn:
             os.ftruncate(self._fd, self._size)
-        self._is_torn = True
-        view = memoryview(line)
-        while view:
-            view = view[os.write(self._fd, view) :]
+        self._is_torn = True  # a full file system may take only a part of the line
+        _write_all(self._fd, line)
         self._is_torn = False
         self._index_line(line, self._size)
         self._size += len(line)
@@ -110,11 +126,12 @@ class DesiredStateStore:
             if not name.startswith(f"{kind}+"):
                 continue
             for offset, length in self._lines[name]:
+                _, _, text = data[offset : offset + length].partition(b"\t")
                 try:
-                    value = read(msgspec.json.decode(data[offset : offset + length].partition(b"\t")[2]))
+                    value = read(msgspec.json.decode(text))
                 except (ValueError, msgspec.DecodeError, InvalidRequest) as failure:
                     self._on_bad_line(f"{name} in {self._path}", failure)
-                    break
+                    break  # later amendments build on this line
                 yield value
 
     def compact(self) -> None:
@@ -127,20 +144,20 @@ class DesiredStateStore:
         content = b"".join(lines)
         fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
-            view = memoryview(content)
-            while view:
-                view = view[os.write(fd, view) :]
+            _write_all(fd, content)
             os.rename(temporary, self._path)
         except OSError:
             os.close(fd)
             os.unlink(temporary)
             raise
         os.close(self._fd)
-        self._fd, self._size, self._is_torn = fd, len(content), False
+        self._fd = fd
+        self._size = len(content)
+        self._is_torn = False
         offset = 0
         for each in self._lines.values():
             for position, (_, length) in enumerate(each):
-                each[position] = (offset, length)
+                each[position] = _Line(offset, length)
                 offset += length
 
     def close(self) -> None:

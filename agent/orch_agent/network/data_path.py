@@ -33,6 +33,7 @@ PROBE_S: Final = 60.0
 #: The most peers in one probe or one check of the routes. In a larger cluster, they take turns.
 MAX_PROBED: Final = 256
 _IP_MTU: Final = 14  # linux/in.h
+_IPV6_MTU: Final = 24  # linux/in6.h
 
 
 def resolve_data_path_address(requested: str) -> str:
@@ -81,8 +82,9 @@ def route_mtu(address: str) -> int:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.connect((address, 9))  # sends nothing
-        level, option = (socket.IPPROTO_IPV6, 24) if family is socket.AF_INET6 else (socket.IPPROTO_IP, _IP_MTU)
-        return sock.getsockopt(level, option)
+        if family is socket.AF_INET6:
+            return sock.getsockopt(socket.IPPROTO_IPV6, _IPV6_MTU)
+        return sock.getsockopt(socket.IPPROTO_IP, _IP_MTU)
     return 0
 
 
@@ -107,6 +109,7 @@ class DataPath:
         self._fetch_key = fetch_key
         self._peers = peers
         self._changed = changed
+        #: Path MTUs by peer, from probes and from the kernel's routes. The oldest comes first, and 0 means unknown.
         self._probed: dict[str, int] = {}
         self._routed: dict[str, int] = {}
         self._probe_due_s = 0.0
@@ -131,17 +134,18 @@ class DataPath:
         interface = interface_with(self.local_node.data_path_address)
         if interface is None:
             return
+        interface_name, interface_mtu = interface
         peers = set(self._peers())
         self._routed = {peer: size for peer, size in self._routed.items() if peer in peers}
-        await self._probe(peers, interface[1])
+        await self._probe(peers, interface_mtu)
         for peer in _longest_waiting(peers, self._routed):
-            self._routed.pop(peer, None)
+            self._routed.pop(peer, None)  # moves it to the end of the queue
             self._routed[peer] = route_mtu(peer)
         known = filter(None, (*self._routed.values(), *map(self._probed.get, peers)))
         overhead = overhead_bytes(self.local_node.data_path_address)
-        mtu = max(limits.MIN_MTU, min(interface[1], *known, limits.MAX_MTU) - overhead)
+        mtu = max(limits.MIN_MTU, min(interface_mtu, *known, limits.MAX_MTU) - overhead)
         if mtu != self.local_node.mtu:
-            log.info("network.mtu_changed", before=self.local_node.mtu, now=mtu, interface=interface[0])
+            log.info("network.mtu_changed", before=self.local_node.mtu, now=mtu, interface=interface_name)
             self.local_node = replace(self.local_node, mtu=mtu)
             self._changed(self.local_node)
 
@@ -150,7 +154,8 @@ class DataPath:
         now_s = asyncio.get_running_loop().time()
         targets = list(peers.difference(self._probed))[:MAX_PROBED]
         if now_s >= self._probe_due_s or largest != self._largest:
-            self._probe_due_s, self._largest = now_s + PROBE_S, largest
+            self._probe_due_s = now_s + PROBE_S
+            self._largest = largest
             targets = _longest_waiting(peers, self._probed)
         if not targets:
             return
@@ -162,9 +167,12 @@ class DataPath:
         others = peers.difference(targets)
         self._probed = {peer: size for peer, size in self._probed.items() if peer in others}
         # For a peer that ignores pings, rely on the kernel's routes alone.
-        self._probed |= {peer: found[peer] if found.get(peer, 0) > probe_packets.SMALL_BYTES else 0 for peer in targets}
+        for peer in targets:
+            size = found.get(peer, 0)
+            self._probed[peer] = size if size > probe_packets.SMALL_BYTES else 0
 
 
 def _longest_waiting(peers: set[str], measured: dict[str, int]) -> list[str]:
     """Returns the peers whose turn it is: new ones, and then those that were measured first."""
-    return [*peers.difference(measured), *filter(peers.__contains__, measured)][:MAX_PROBED]
+    oldest_first = [peer for peer in measured if peer in peers]
+    return [*peers.difference(measured), *oldest_first][:MAX_PROBED]

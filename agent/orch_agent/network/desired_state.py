@@ -55,25 +55,30 @@ class LocalNode:
 
 def spans_nodes(network: objects.Network, local_node: LocalNode) -> bool:
     """Returns whether a network extends to other nodes. An encrypted network never falls back to plain text."""
-    can_carry = bool(local_node.data_path_address) and (bool(local_node.key) or not network.spec.encrypted)
-    return network.spec.driver in {"", "overlay"} and bool(network.vni) and can_carry
+    is_overlay = network.spec.driver in {"", "overlay"} and bool(network.vni)
+    lacks_key = network.spec.encrypted and not local_node.key
+    return is_overlay and bool(local_node.data_path_address) and not lacks_key
 
 
 def desired_network(network: objects.Network, local_node: LocalNode) -> protocol.Network | None:
     """Converts a network for the network process. Returns None if it has no subnet yet."""
     if not network.ipam.pools:
         return None
+    # Subnets that were added later have no gateway, and so count as neither version here.
     pools = {_ip_version(pool.gateway.split("/")[0]): pool for pool in network.ipam.pools}
     ipv4, ipv6 = pools.get(4, types.IpamPool()), pools.get(6, types.IpamPool())
     spans = spans_nodes(network, local_node)
     direct = _direct_attachment(network)
-    if direct is not None:
-        mtu = network.spec.mtu or limits.MAX_MTU  # The network process caps this at the interface's MTU.
-    else:
+    if network.spec.mtu:
+        mtu = network.spec.mtu
+    elif direct is not None:
+        mtu = limits.MAX_MTU  # The network process caps this at the interface's MTU.
+    elif spans:
         carried = local_node.mtu - (encryption_bytes(local_node.data_path_address) if network.spec.encrypted else 0)
         # If the path carries less than IPv6 requires, the outer packets are fragmented.
-        minimum = limits.MIN_IPV6_MTU if ipv6.subnet else limits.MIN_MTU
-        mtu = network.spec.mtu or (max(carried, minimum) if spans else defaults.NETWORK_MTU)
+        mtu = max(carried, limits.MIN_IPV6_MTU if ipv6.subnet else limits.MIN_MTU)
+    else:
+        mtu = defaults.NETWORK_MTU
     return protocol.Network(
         id=network.id,
         name=network.spec.annotations.name,
@@ -96,7 +101,8 @@ def desired_network(network: objects.Network, local_node: LocalNode) -> protocol
 
 def _direct_attachment(network: objects.Network) -> DirectSettings | None:
     """Returns how tasks attach directly to a host interface, or None for a routed network."""
-    kind, options = network.spec.driver, network.spec.driver_options
+    kind = network.spec.driver
+    options = network.spec.driver_options
     if kind not in DIRECT_DRIVERS:
         return None
     mode = options.get(f"{kind}_mode", "") or ("bridge" if kind == MACVLAN else "l2")
@@ -116,11 +122,9 @@ def is_remote(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode) -> bool:
 def is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
     """Returns whether an address belongs to another node and is in the same family as this node's."""
     version = _ip_version(local_node.data_path_address)
-    return (
-        bool(version)
-        and data_path_address != local_node.data_path_address
-        and _ip_version(data_path_address) == version
-    )
+    if not version or data_path_address == local_node.data_path_address:
+        return False
+    return _ip_version(data_path_address) == version
 
 
 def _task_aliases(endpoint: dispatcher.TaskEndpoint) -> tuple[str, ...]:
@@ -132,6 +136,10 @@ def _task_aliases(endpoint: dispatcher.TaskEndpoint) -> tuple[str, ...]:
 
 def _addresses(endpoint: dispatcher.TaskEndpoint) -> list[str]:
     return [address for address in (endpoint.address.split("/")[0], endpoint.address6) if address]
+
+
+def _endpoint(task: dispatcher.TaskEndpoint) -> protocol.Endpoint:
+    return protocol.Endpoint(task.task_id, task.slot, task.address.split("/")[0], _task_aliases(task), task.address6)
 
 
 def service_on_network(
@@ -159,11 +167,13 @@ def service_on_network(
     avoided: list[str] = []
     for endpoint, is_serving in rows:
         reachable = is_reachable(endpoint, local_node, spans=spans)
-        if (is_direct or reachable) and (is_serving or not endpoint.stopping):
-            address, aliases = endpoint.address.split("/")[0], _task_aliases(endpoint)
-            task = protocol.Endpoint(endpoint.task_id, endpoint.slot, address, aliases, endpoint.address6)
-            (serving if is_serving else starting).append(task)
-            avoided += _addresses(endpoint) if is_serving and endpoint.data_path_address in local_node.silent else ()
+        if is_direct or reachable:
+            if is_serving:
+                serving.append(_endpoint(endpoint))
+                if endpoint.data_path_address in local_node.silent:
+                    avoided += _addresses(endpoint)
+            elif not endpoint.stopping:
+                starting.append(_endpoint(endpoint))
         if reachable and endpoint.node_id != local_node.node_id:
             remotes += (
                 protocol.Remote(each, endpoint.data_path_address, endpoint.task_id) for each in _addresses(endpoint)
@@ -212,9 +222,9 @@ def published_ports(
         return []
     versions = {endpoint.spec_version for endpoint in ingress.endpoints}
 
-    @cache
-    def nearest(able: frozenset[int], *, spans: bool) -> list[dispatcher.TaskEndpoint]:
-        return _nearest([each for each in ingress.endpoints if each.spec_version in able], local_node, spans=spans)
+    @cache  # most ports of a service lead to the same tasks
+    def nearest(answering: frozenset[int], *, spans: bool) -> list[dispatcher.TaskEndpoint]:
+        return _nearest([each for each in ingress.endpoints if each.spec_version in answering], local_node, spans=spans)
 
     ports = []
     for port in service.ports:
@@ -222,8 +232,8 @@ def published_ports(
             continue
         host_mode = port.mode == types.PUBLISH_MODE_HOST
         targets = {version: target_port(service, version, port_name(port), port.target_port) for version in versions}
-        able = frozenset(version for version in versions if targets[version])
-        endpoints = nearest(able, spans=ingress.network_id in spanning and not host_mode)
+        answering = frozenset(version for version in versions if targets[version])
+        endpoints = nearest(answering, spans=ingress.network_id in spanning and not host_mode)
         if host_mode and not endpoints:
             continue
         proxy_protocol = 0
@@ -242,7 +252,9 @@ def published_ports(
                 endpoints=tuple(by_address),
                 proxy_protocol=proxy_protocol,
                 other_targets=tuple(
-                    protocol.PortTarget(*each) for each in by_address.items() if each[1] != port.target_port
+                    protocol.PortTarget(address, target)
+                    for address, target in by_address.items()
+                    if target != port.target_port
                 ),
             )
         )
@@ -261,12 +273,18 @@ def target_port(service: dispatcher.ServiceEndpoints, version: int, entrance: st
 def _nearest(
     endpoints: list[dispatcher.TaskEndpoint], local_node: LocalNode, *, spans: bool
 ) -> list[dispatcher.TaskEndpoint]:
-    chosen = [endpoint for endpoint in endpoints if endpoint.node_id == local_node.node_id]
-    for silent in (local_node.silent, frozenset()) if spans else ():
-        others = (each for each in endpoints if each.data_path_address not in silent)
-        # A port has no slots for more.
-        chosen = chosen or list(islice((each for each in others if is_remote(each, local_node)), limits.SLOTS))
-    return chosen
+    """Returns the local tasks, or else those on nodes that respond, or else those on any node."""
+    local = [endpoint for endpoint in endpoints if endpoint.node_id == local_node.node_id]
+    if local or not spans:
+        return local
+    responsive = (endpoint for endpoint in endpoints if endpoint.data_path_address not in local_node.silent)
+    return _first_remote(responsive, local_node) or _first_remote(endpoints, local_node)
+
+
+def _first_remote(endpoints: Iterable[dispatcher.TaskEndpoint], local_node: LocalNode) -> list[dispatcher.TaskEndpoint]:
+    """Returns as many tasks on other nodes as a port has slots."""
+    remote = (endpoint for endpoint in endpoints if is_remote(endpoint, local_node))
+    return list(islice(remote, limits.SLOTS))
 
 
 def _with_one_proxy_protocol(
@@ -277,7 +295,8 @@ def _with_one_proxy_protocol(
         return service.proxy_protocol, endpoints
     groups: dict[int, list[dispatcher.TaskEndpoint]] = {}
     for each in sorted(endpoints, key=lambda each: each.spec_version):
-        groups.setdefault((service.targets.get(each.spec_version) or service).proxy_protocol, []).append(each)
+        settings = service.targets.get(each.spec_version) or service
+        groups.setdefault(settings.proxy_protocol, []).append(each)
     return max(groups.items(), key=lambda group: len(group[1]))
 
 

@@ -33,26 +33,38 @@ def overlay_mtu(address: str) -> int:
     found = interface_with(address)
     if found is None:
         return defaults.NETWORK_MTU
-    return max(limits.MIN_MTU, min(found[1] - overhead_bytes(address), limits.MAX_MTU))
+    _, interface_mtu = found
+    return max(limits.MIN_MTU, min(interface_mtu - overhead_bytes(address), limits.MAX_MTU))
 
 
 def interface_with(address: str) -> tuple[str, int] | None:
     """Returns the name and MTU of the non-loopback interface that has an address, if any."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        if ":" in address:
-            name = _interface_with_ipv6(address)
-        else:
-            packed = socket.inet_aton(address)
-            names = (name for _, name in socket.if_nameindex() if name != "lo")
-            name = next((name for name in names if _ioctl(sock, _SIOCGIFADDR, name)[4:8] == packed), "")
-        return (name, int.from_bytes(_ioctl(sock, _SIOCGIFMTU, name)[:4], sys.byteorder)) if name else None
+        name = _interface_with_ipv6(address) if ":" in address else _interface_with_ipv4(sock, address)
+        if not name:
+            return None
+        return name, int.from_bytes(_ioctl(sock, _SIOCGIFMTU, name)[:4], sys.byteorder)
+
+
+def _interface_with_ipv4(sock: socket.socket, address: str) -> str:
+    """Returns the name of the non-loopback interface that has an IPv4 address, or an empty string."""
+    packed = socket.inet_aton(address)
+    for _, name in socket.if_nameindex():
+        if name != "lo" and _ioctl(sock, _SIOCGIFADDR, name)[4:8] == packed:  # sockaddr_in.sin_addr
+            return name
+    return ""
 
 
 def _interface_with_ipv6(address: str) -> str:
     """Returns the name of the non-loopback interface that has an IPv6 address, or an empty string."""
     packed = socket.inet_pton(socket.AF_INET6, address).hex()
-    rows = map(str.split, _IPV6_ADDRESSES.read_text().splitlines() if _IPV6_ADDRESSES.exists() else ())
-    return next((row[-1] for row in rows if row[0] == packed and row[-1] != "lo"), "")
+    if not _IPV6_ADDRESSES.exists():  # a kernel without IPv6
+        return ""
+    for line in _IPV6_ADDRESSES.read_text().splitlines():
+        found, *_, name = line.split()
+        if found == packed and name != "lo":
+            return name
+    return ""
 
 
 def _ioctl(sock: socket.socket, request: int, name: str) -> bytes:

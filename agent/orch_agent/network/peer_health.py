@@ -35,11 +35,13 @@ class PeerLiveness:
     def next_round(self, peers: Callable[[], Collection[str]]) -> list[str]:
         """Returns the peers to ping. `peers` is only called once all of them have had their turn."""
         if not self._waiting:
-            self._waiting = list(current := set(peers()))
+            current = set(peers())
+            self._waiting = list(current)
             self._has_replied &= current
             self._missed = Counter({address: count for address, count in self._missed.items() if address in current})
         turn, self._waiting = self._waiting[:MAX_PEERS], self._waiting[MAX_PEERS:]
-        return list(dict.fromkeys(turn + sorted(self._missed, key=self._missed.__getitem__)[:MAX_PEERS]))
+        fewest_misses_first = sorted(self._missed, key=lambda address: self._missed[address])
+        return list(dict.fromkeys(turn + fewest_misses_first[:MAX_PEERS]))
 
     def record_round(self, targets: Collection[str], answered: Collection[str]) -> frozenset[str]:
         """Records a round of pings and returns the unresponsive peers."""

@@ -43,7 +43,11 @@ async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> l
     Raises:
         LinkLost, LinkRefused: the request failed.
     """
-    candidates = [(port, address) for port in ports for address in addresses_at(port.host_ip)[:1] or [NO_ADDRESS]]
+    candidates = []
+    for port in ports:
+        # An interface without an address is reported like an address that the node lacks.
+        addresses = addresses_at(port.host_ip) or [NO_ADDRESS]
+        candidates.append((port, addresses[0]))
     if not candidates:
         return []
     keys = [

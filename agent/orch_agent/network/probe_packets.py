@@ -7,6 +7,7 @@ namespace of the thread that created it.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
 import socket
@@ -55,15 +56,20 @@ class _Icmp:
 
 
 _ICMP4: Final = _Icmp(
-    socket.AF_INET, socket.IPPROTO_ICMP, ((socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PROBE_MTU),), _IP_HEADER, 8, 0
+    family=socket.AF_INET,
+    protocol=socket.IPPROTO_ICMP,
+    options=((socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PROBE_MTU),),
+    ip_header_bytes=_IP_HEADER,
+    request=8,
+    reply=0,
 )
 _ICMP6: Final = _Icmp(
-    socket.AF_INET6,
-    socket.IPPROTO_ICMPV6,
-    ((socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PROBE_MTU), (socket.IPPROTO_IPV6, _IPV6_DONTFRAG, 1)),
-    40,
-    128,
-    129,
+    family=socket.AF_INET6,
+    protocol=socket.IPPROTO_ICMPV6,
+    options=((socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PROBE_MTU), (socket.IPPROTO_IPV6, _IPV6_DONTFRAG, 1)),
+    ip_header_bytes=40,
+    request=128,
+    reply=129,
 )
 
 
@@ -95,8 +101,9 @@ def _exchange(
             with contextlib.suppress(OSError):
                 sock.sendto(*write(key, packet))
         deadline = time.monotonic() + _INTERVAL_S
-        while waiting and (left := deadline - time.monotonic()) > 0:
-            if not replies.poll(left * 1000):
+        while waiting:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0 or not replies.poll(left_s * 1000):
                 break
             with contextlib.suppress(OSError):
                 found = read(sock.recv(65_535))
@@ -108,11 +115,14 @@ def _exchange(
 def ping(packets: Collection[Packet], *, tries: int = _TRIES) -> set[Packet]:
     """Sends ICMP echo requests without fragmentation and returns those that got a reply."""
     answered: set[Packet] = set()
-    for icmp in (_ICMP4, _ICMP6):
-        ours = [packet for packet in packets if (":" in packet.address) is (icmp is _ICMP6)]
+    ipv4 = [packet for packet in packets if ":" not in packet.address]
+    ipv6 = [packet for packet in packets if ":" in packet.address]
+    for icmp, of_family in ((_ICMP4, ipv4), (_ICMP6, ipv6)):
+        if not of_family:
+            continue
         # If the host lacks an address family, its packets count as unanswered.
         with contextlib.suppress(OSError):
-            answered |= _ping(icmp, ours, tries) if ours else set()
+            answered |= _ping(icmp, of_family, tries)
     return answered
 
 
@@ -154,6 +164,7 @@ def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
         largest_bytes: the local interface's MTU, including the IP header.
     """
     targets = list(addresses)
+    # The small packet tells a narrow path from a host that does not reply at all.
     first = ping([Packet(address, size) for address in targets for size in (SMALL_BYTES, largest_bytes)])
     found = {packet.address: SMALL_BYTES for packet in first}
     found |= {packet.address: packet.size_bytes for packet in first if packet.size_bytes == largest_bytes}
@@ -171,9 +182,12 @@ def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
 
 def _between(passing: int, bounds: Sequence[int]) -> range:
     """Returns the sizes to try between a working size and the next bound; none if only the smallest size works."""
-    above = next((size for size in bounds if size > passing), passing)
-    step = max(-(-(above - passing) // _STEPS // 4) * 4, 4)
-    return range(passing + step, above, step) if passing > SMALL_BYTES else range(0)
+    if passing <= SMALL_BYTES:
+        return range(0)
+    above = min((size for size in bounds if size > passing), default=passing)
+    step_words = max(math.ceil((above - passing) / _STEPS / 4), 1)
+    step = 4 * step_words
+    return range(passing + step, above, step)
 
 
 def echo(packets: Collection[Packet], port: int) -> set[Packet]:
@@ -216,7 +230,7 @@ def resolve(server: str, name: str) -> tuple[int, int] | None:
     """Queries a server for A records. Returns the response code and record count, or None without a response."""
     number = int.from_bytes(os.urandom(2), "big")
     question = dns.encode_name(name) + struct.pack(">HH", dns.TYPE_A, dns.CLASS_IN)
-    query = struct.pack(">HHHHHH", number, 0x0100, 1, 0, 0, 0) + question
+    query = struct.pack(">HHHHHH", number, 0x0100, 1, 0, 0, 0) + question  # recursion desired, one question
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(0.6)
         for _ in range(2):

@@ -39,12 +39,12 @@ def route_endpoints(
 
     return [
         RouteEndpoint(
-            endpoint.task_id,
-            endpoint.spec_version,
-            endpoint.data_path_address in local_node.silent,
-            attachment.network_id,
-            endpoint.address.split("/")[0] or endpoint.address6,
-            ports(endpoint.spec_version),
+            task_id=endpoint.task_id,
+            spec_version=endpoint.spec_version,
+            is_silent=endpoint.data_path_address in local_node.silent,
+            network_id=attachment.network_id,
+            address=endpoint.address.split("/")[0] or endpoint.address6,
+            ports=ports(endpoint.spec_version),
         )
         for attachment in service.networks
         for endpoint in attachment.endpoints
@@ -100,26 +100,23 @@ class RoutedTasks:
             LinkLost: the network process does not respond. `NetworkSync.on_flushed` is called when it is back.
             LinkRefused: the node has too many targets.
         """
-        wanted, known = dict.fromkeys(targets), self.addresses.get(service_id)
-        (self.with_targets.add if wanted else self.with_targets.discard)(service_id)
+        wanted = dict.fromkeys(targets)
+        if wanted:
+            self.with_targets.add(service_id)
+        else:
+            self.with_targets.discard(service_id)
         fields: JsonObject = {"service_id": service_id, "user_id": self.haproxy_user_id}
-        if known is None:
+        known = self.addresses.get(service_id)
+        if known is None:  # without "removed", the request replaces all targets
             known = self.addresses[service_id] = {}
         else:
             fields["removed"] = [protocol.to_json(protocol.RouteTarget(*each)) for each in known.keys() - wanted]
         new = [each for each in wanted if each not in known]
-        task_ids = {task_id for task_id, _ in new}
-        places = {
-            (each.task_id, port): (each.network_id, each.address)
-            for each in self.route_endpoints(service_id)
-            if each.task_id in task_ids
-            for port in each.ports  # a compromised HAProxy may claim to have servers on others
-        }
-        fields["targets"] = [protocol.to_json(protocol.RouteTarget(*each, *places.get(each, ()))) for each in new]
+        fields["targets"] = protocol.to_json(self._locate(service_id, new))
         try:
             addresses = (await self._link.call(protocol.OP_TARGETS_SET, fields))["addresses"]
         except BaseException:
-            self.addresses.pop(service_id, None)
+            self.addresses.pop(service_id, None)  # the request may or may not have been performed
             raise
         for each in known.keys() - wanted:
             del known[each]
@@ -127,3 +124,15 @@ class RoutedTasks:
         if not wanted and service_id not in self.endpoints:
             self.addresses.pop(service_id, None)
         return dict(known)
+
+    def _locate(self, service_id: str, targets: list[tuple[str, int]]) -> list[protocol.RouteTarget]:
+        """Adds the network and the address of its task to each target that a route leads to."""
+        task_ids = {task_id for task_id, _ in targets}
+        located = {}
+        for task in self.route_endpoints(service_id):
+            if task.task_id in task_ids:
+                for port in task.ports:  # a compromised HAProxy may claim to have servers on others
+                    located[task.task_id, port] = protocol.RouteTarget(
+                        task.task_id, port, task.network_id, task.address
+                    )
+        return [located.get(target, protocol.RouteTarget(*target)) for target in targets]

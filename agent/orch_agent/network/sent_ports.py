@@ -15,7 +15,8 @@ Ports = dict[PortKey, protocol.PublishedPort]
 
 def key_fields(key: PortKey) -> JsonObject:
     """Returns the fields that identify a port in a request."""
-    return dict(zip(("host_ip", "protocol", "published"), key, strict=True))
+    host_ip, protocol_name, published = key
+    return {"host_ip": host_ip, "protocol": protocol_name, "published": published}
 
 
 class SentPorts:
@@ -43,19 +44,21 @@ class SentPorts:
         sent = self.by_service.pop(service_id, {})
         # Several host addresses may map to a single forwarded port.
         remaining = {self._effective(port).key for port in desired.values()}
-        closed = [key for port in sent.values() if (key := self._effective(port).key) not in remaining]
+        opened = [self._effective(port).key for port in sent.values()]
+        closed = [key for key in opened if key not in remaining]
         # Another service may have taken a port over already.
         others = self.effective() if closed else {}
-        requests: list[tuple[str, JsonObject]] = [
-            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(others[key])})
-            if key in others
-            else (protocol.OP_PORT_REMOVE, key_fields(key))
-            for key in closed
-        ]
+        requests: list[tuple[str, JsonObject]] = []
+        for key in closed:
+            if key in others:
+                requests.append(_patch_request(others[key]))
+            else:
+                requests.append((protocol.OP_PORT_REMOVE, key_fields(key)))
         if desired:
             self.by_service[service_id] = desired
-        return requests + [
-            (protocol.OP_PORT_PATCH, {"port": protocol.to_json(self._effective(port))})
-            for key, port in desired.items()
-            if sent.get(key) != port
-        ]
+        requests += [_patch_request(self._effective(port)) for key, port in desired.items() if sent.get(key) != port]
+        return requests
+
+
+def _patch_request(port: protocol.PublishedPort) -> tuple[str, JsonObject]:
+    return protocol.OP_PORT_PATCH, {"port": protocol.to_json(port)}

@@ -1,5 +1,7 @@
 """Remembers what the network process has of each service, and turns changes into small patches. Performs no I/O.
 
+A service can have thousands of tasks, and during a deploy they change one by one. So a patch holds only changed tasks.
+
 Every patch gives its service a new version and names the one that it applies to. A service whose version in the
 network process is not the expected one is sent again in full.
 """
@@ -11,7 +13,7 @@ import secrets
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,17 +30,32 @@ TASKS_PER_PATCH: Final = 100
 Rows = dict[tuple[str, str], EndpointRow | None]
 
 
+class _View(NamedTuple):
+    """Everything besides a task's row that decides what is sent for the task."""
+
+    spans: bool
+    is_direct: bool
+    node_id: str
+    data_path_address: str
+
+
+class _SentTask(NamedTuple):
+    row_hash: int
+    #: The data-path address of its node.
+    node: str
+
+
 @dataclass(slots=True)
 class _Sent:
     """A service on one network."""
 
     #: 0 if it is not known what the network process has.
     version: int = 0
-    #: The service without its tasks, and everything besides a task's row that decides what is sent for the task.
+    #: The service without its tasks.
     settings: protocol.Service | None = None
-    view: object = None
-    #: A hash of each task's row, and the data-path address of its node, by task ID.
-    tasks: dict[str, tuple[int, str]] = field(default_factory=dict)
+    view: _View | None = None
+    #: By task ID.
+    tasks: dict[str, _SentTask] = field(default_factory=dict)
 
 
 class SentServices:
@@ -49,6 +66,7 @@ class SentServices:
         self._sent: dict[str, dict[str, _Sent]] = {}
         #: By service ID, a hash of everything that its requests were derived from.
         self._sources: dict[str, int] = {}
+        # A random start keeps these versions apart from those of the agent's previous run.
         self._versions = itertools.count(1 + secrets.randbits(62))
         #: The number of tasks on each node, by data-path address.
         self.nodes: Counter[str] = Counter()
@@ -66,7 +84,7 @@ class SentServices:
         return [
             service_id
             for service_id, networks in self._sent.items()
-            if any(node in addresses for sent in networks.values() for _, node in sent.tasks.values())
+            if any(task.node in addresses for sent in networks.values() for task in sent.tasks.values())
         ]
 
     def remove(self, service_id: str, network_ids: Collection[str]) -> None:
@@ -88,20 +106,24 @@ class SentServices:
     def compare(self, network_id: str, versions: Mapping[str, int]) -> None:
         """Takes the versions that the network process has on a network, and doubts the services that differ."""
         for service_id, networks in self._sent.items():
-            if network_id in networks and networks[network_id].version != (versions.get(service_id) or None):
+            sent = networks.get(network_id)
+            if sent is None:
+                continue
+            if not sent.version or sent.version != versions.get(service_id):
                 self.doubt(service_id, network_id)
 
     def has_changed(self, service: dispatcher.ServiceEndpoints, assigned: AssignedObjects, node: LocalNode) -> bool:
         """Returns whether anything that concerns a service has changed since the last call."""
         views = [_view(assigned, on.network_id, node) for on in service.networks]
         source = hash((service.SerializeToString(), node, assigned.ingress is None, *views))
-        before, self._sources[service.service_id] = self._sources.get(service.service_id), source
+        before = self._sources.get(service.service_id)
+        self._sources[service.service_id] = source
         return source != before
 
     def patches(
         self,
         service: dispatcher.ServiceEndpoints,
-        on: dispatcher.ServiceOnNetwork,
+        attachment: dispatcher.ServiceOnNetwork,
         rows: Rows | None,
         assigned: AssignedObjects,
         node: LocalNode,
@@ -110,46 +132,59 @@ class SentServices:
 
         ``rows`` are the only ones that have changed, or None if any may have.
         """
-        sent = self._sent.setdefault(service.service_id, {}).setdefault(on.network_id, _Sent())
-        view = _view(assigned, on.network_id, node)
-        spans, is_direct = view or (False, False)
-        settings = service_on_network(service, on, (), node, spans=spans)
-        base = sent.version if sent.view == (view, node.node_id, node.data_path_address) else 0
-        if rows is None or not base:
-            given = dict.fromkeys(sent.tasks) | {row.endpoint.task_id: row for row in rows_of(on)}
+        network_id = attachment.network_id
+        sent = self._sent.setdefault(service.service_id, {}).setdefault(network_id, _Sent())
+        view = _view(assigned, network_id, node)
+        settings = service_on_network(service, attachment, (), node, spans=view is not None and view.spans)
+        base = sent.version if sent.view == view else 0
+        is_whole = not base
+        if rows is None or is_whole:
+            # A task that was sent and has no row any more gets None.
+            given = dict.fromkeys(sent.tasks) | {row.endpoint.task_id: row for row in rows_of(attachment)}
         else:
-            given = {task_id: row for (network_id, task_id), row in rows.items() if network_id == on.network_id}
+            given = {task_id: row for (row_network_id, task_id), row in rows.items() if row_network_id == network_id}
         changed = self._record(sent, given, node.silent)
-        if base and not changed and settings == sent.settings:
+        is_up_to_date = not is_whole and not changed and settings == sent.settings
+        if is_up_to_date:
             return
-        sent.settings, sent.view, sent.version = settings, (view, node.node_id, node.data_path_address), 0
+        sent.settings = settings
+        sent.view = view
+        sent.version = 0  # until the last request, because the caller may give up before it
         if view is None:
-            return
-        added = [row for task_id in (changed if base else given) if (row := given[task_id]) is not None]
-        is_whole, kept = not base, set[str]()
-        # Tasks are removed last, so that a service which is sent in several requests never lacks any.
-        for start in range(0, len(added) or 1, TASKS_PER_PATCH):
-            part, is_last = added[start : start + TASKS_PER_PATCH], start + TASKS_PER_PATCH >= len(added)
-            patch = service_on_network(service, on, part, node, spans=spans, is_direct=is_direct)
+            return  # the service has arrived before its network
+
+        to_send = given if is_whole else {task_id: given[task_id] for task_id in changed}
+        parts = _split([row for row in to_send.values() if row is not None])
+        in_earlier_parts: set[str] = set()
+        for part in parts:
+            patch = service_on_network(service, attachment, part, node, spans=view.spans, is_direct=view.is_direct)
             patch = replace(patch, version=next(self._versions))
-            request = {"network_id": on.network_id, "service": protocol.to_json(patch), "base": base}
-            if is_whole and is_last:
-                request["kept"] = list(kept)
+            request = {"network_id": network_id, "service": protocol.to_json(patch), "base": base}
+            # A row may add nothing to the patch, as for an unreachable task. Its old entries must still go.
+            replaced = [row.endpoint.task_id for row in part]
+            # Other tasks are removed last, so that a service which is sent in several requests never lacks any.
+            is_last = part is parts[-1]
+            if not is_last:
+                request["removed"] = replaced
+            elif is_whole:
+                request["kept"] = list(in_earlier_parts)
             else:
-                request["removed"] = [row.endpoint.task_id for row in part]
-                request["removed"] += [task_id for task_id in changed if given[task_id] is None] if is_last else ()
-            kept |= patch.task_ids
-            base, sent.version = patch.version, patch.version if is_last else 0
+                request["removed"] = replaced + [task_id for task_id, row in to_send.items() if row is None]
+            in_earlier_parts |= patch.task_ids
+            base = patch.version
+            if is_last:
+                sent.version = patch.version
             yield request
 
     def _record(self, sent: _Sent, rows: Mapping[str, EndpointRow | None], silent: frozenset[str]) -> list[str]:
         """Records rows by task ID, and returns the IDs of those that differ from before."""
         changed = []
         for task_id, row in rows.items():
-            old, new = sent.tasks.get(task_id), None
+            old = sent.tasks.get(task_id)
+            new = None
             if row is not None:
                 address = row.endpoint.data_path_address
-                new = (hash((row.endpoint.SerializeToString(), row.is_serving, address in silent)), address)
+                new = _SentTask(hash((row.endpoint.SerializeToString(), row.is_serving, address in silent)), address)
             if new == old:
                 continue
             changed.append(task_id)
@@ -157,15 +192,25 @@ class SentServices:
                 del sent.tasks[task_id]
             else:
                 sent.tasks[task_id] = new
-                self.nodes[new[1]] += 1
+                self.nodes[new.node] += 1
             if old is not None:
-                self.nodes[old[1]] -= 1
-                if not self.nodes[old[1]]:
-                    del self.nodes[old[1]]
+                self.nodes[old.node] -= 1
+                if not self.nodes[old.node]:
+                    del self.nodes[old.node]
         return changed
 
 
-def _view(assigned: AssignedObjects, network_id: str, node: LocalNode) -> tuple[bool, bool] | None:
-    """Returns whether a network spans nodes and whether it is direct, or None if it is not assigned."""
+def _split(rows: list[EndpointRow]) -> list[list[EndpointRow]]:
+    """Returns the rows for each request. Without rows, one request still carries the settings and the removals."""
+    if not rows:
+        return [[]]
+    return [rows[start : start + TASKS_PER_PATCH] for start in range(0, len(rows), TASKS_PER_PATCH)]
+
+
+def _view(assigned: AssignedObjects, network_id: str, node: LocalNode) -> _View | None:
+    """Returns how this node sees a network, or None if it is not assigned."""
     network = assigned.networks.get(network_id)
-    return None if network is None else (spans_nodes(network, node), network.spec.driver in DIRECT_DRIVERS)
+    if network is None:
+        return None
+    is_direct = network.spec.driver in DIRECT_DRIVERS
+    return _View(spans_nodes(network, node), is_direct, node.node_id, node.data_path_address)

@@ -1,5 +1,8 @@
 """Sends the desired state (networks, services and published ports) to the network process.
 
+Assignments change while requests are in flight, either process can restart, and any request can be refused. The
+network process must still end up with the latest state.
+
 Requests are executed in the order in which they are sent, so a network exists before a task attaches to it. Frequent
 changes, such as a service's endpoints, are coalesced: while one patch is in flight, only the latest state is queued.
 The full state is compared with the network process's digest after a reconnect, after each COMPLETE assignment set,
@@ -131,18 +134,8 @@ class NetworkSync:
             if (network := self._desired_network(network_id)) is not None:
                 await self._send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
         present = await self._send(protocol.OP_DIGEST)
-        peers, has_peers = self._desired_peers(self._assigned_objects.peers), present.get("peers")
-        self._dirty_peers = set() if has_peers else set(peers)
-        if has_peers and protocol.checksum(peers.items()) != present["peers"]:
-            await self._send_peers(peers)
-        for network_id, versions in present.get("networks", {}).items():
-            self._services.compare(network_id, versions)
-            ids = [key for key in versions if network_id in _network_ids(self._assigned_objects.services.get(key))]
-            if len(ids) < len(versions):
-                await self._send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
-        known = (*self._services.ids(), *self.routes.endpoints, *self._assigned_objects.services)
-        self._dirty_services = dict.fromkeys(known)
-        await self._send_services()
+        await self._compare_peers(present)
+        await self._compare_services(present)
         self._knows_routes = True
         await self._send(protocol.OP_TARGETS_KEEP, ids=self.routes.check_targets())
         present = await self._send(protocol.OP_DIGEST)
@@ -151,6 +144,29 @@ class NetworkSync:
         ports = self._ports.effective(present.get("networks"))
         if protocol.checksum(ports.values()) != present.get("ports"):
             await self._set_ports(ports)
+        await self._remove_unused(present, assigned)
+
+    async def _compare_peers(self, present: JsonObject) -> None:
+        peers = self._desired_peers(self._assigned_objects.peers)
+        if not present.get("peers"):
+            self._dirty_peers = set(peers)  # there are none to remove, so they can be sent in several requests
+            return
+        self._dirty_peers = set()
+        if protocol.checksum(peers.items()) != present["peers"]:
+            await self._send_peers(peers)
+
+    async def _compare_services(self, present: JsonObject) -> None:
+        for network_id, versions in present.get("networks", {}).items():
+            self._services.compare(network_id, versions)
+            ids = [key for key in versions if network_id in _network_ids(self._assigned_objects.services.get(key))]
+            if len(ids) < len(versions):
+                await self._send_about(network_id, protocol.OP_SERVICES_KEEP, network_id=network_id, ids=ids)
+        known = (*self._services.ids(), *self.routes.endpoints, *self._assigned_objects.services)
+        self._dirty_services = dict.fromkeys(known)
+        await self._send_services()
+
+    async def _remove_unused(self, present: JsonObject, assigned: AssignedObjects) -> None:
+        """Removes the tasks and networks of a digest that nothing needs any more."""
         # The leader may have reassigned the address of a finished task.
         not_ended = {
             task_id for task_id, task in assigned.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE
@@ -165,7 +181,8 @@ class NetworkSync:
 
     def _desired_peers(self, addresses: Iterable[str]) -> dict[str, str]:
         """Returns the keys of those of the addresses that are peers."""
-        peers, node = self._assigned_objects.peers, self._local_node
+        peers = self._assigned_objects.peers
+        node = self._local_node
         return {each: peers[each].hex() for each in addresses if each in peers and is_peer_address(each, node)}
 
     async def _send_peers(self, keys: dict[str, str], **fields: object) -> None:
@@ -183,9 +200,11 @@ class NetworkSync:
         if self._dirty_peers:
             await self._send_some_peers()
         for service_id in list(self._dirty_services):
-            rows, assigned = self._dirty_services.pop(service_id, None), self._assigned_objects
+            rows = self._dirty_services.pop(service_id, None)
+            assigned = self._assigned_objects
             service = assigned.services.get(service_id)
             if service is None or rows is not None:
+                # It has certainly changed, so its tasks need not be hashed.
                 self._services.doubt(service_id)
             elif not self._services.has_changed(service, assigned, self._local_node):
                 continue
@@ -202,9 +221,10 @@ class NetworkSync:
         self, service_id: str, service: dispatcher.ServiceEndpoints | None, rows: Rows | None
     ) -> None:
         if service is not None:
-            for on in list(service.networks):
-                if not await self._send_patches(service, on, rows):
-                    await self._send_patches(service, on, None)
+            for attachment in list(service.networks):
+                had_expected_version = await self._send_patches(service, attachment, rows)
+                if not had_expected_version:
+                    await self._send_patches(service, attachment, None)
         self._record_routes(service_id, service, is_whole=rows is None)
         for operation, fields in self._port_requests(service_id):
             if operation == protocol.OP_PORT_PATCH:
@@ -217,16 +237,16 @@ class NetworkSync:
             await self._send_about(network_id, protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id)
 
     async def _send_patches(
-        self, service: dispatcher.ServiceEndpoints, on: dispatcher.ServiceOnNetwork, rows: Rows | None
+        self, service: dispatcher.ServiceEndpoints, attachment: dispatcher.ServiceOnNetwork, rows: Rows | None
     ) -> bool:
         """Updates a service on a network. Returns False if the network process had another version."""
-        await self._follow_scheduled()
+        await self._wait_for_scheduled()
         try:
-            patches = self._services.patches(service, on, rows, self._assigned_objects, self._local_node)
+            patches = self._services.patches(service, attachment, rows, self._assigned_objects, self._local_node)
             for patch in _until_fault(service.service_id, patches):
                 await self._link.call_now(protocol.OP_SERVICE_PATCH, patch)
         except LinkRefused as error:
-            self._services.doubt(service.service_id, on.network_id)
+            self._services.doubt(service.service_id, attachment.network_id)
             self._report_refusal(protocol.OP_SERVICE_PATCH, error)
             return error.kind != Conflict.kind
         return True
@@ -234,7 +254,7 @@ class NetworkSync:
     async def _set_ports(self, ports: Ports) -> None:
         """Replaces all published ports, in one request if possible. Unchanged ports stay open throughout."""
         try:
-            await self._link.call_now(protocol.OP_PORTS_SET, {"ports": protocol.to_json((*ports.values(),))})
+            await self._link.call_now(protocol.OP_PORTS_SET, {"ports": protocol.to_json(list(ports.values()))})
         except LinkRefused:  # the list is too large for a packet, or one of its items is refused
             await self._send(protocol.OP_PORTS_KEEP, ports=[*map(key_fields, ports)])
             for port in ports.values():
@@ -307,7 +327,9 @@ class NetworkSync:
         self._assigned_objects = assigned
         self._has_assignments = True
         self._to_confirm = confirm or self._to_confirm
-        self._all_dirty |= delta.complete or (self._send_lock.locked() and bool(delta.services_removed))
+        self._all_dirty |= delta.complete
+        # A service that is being sent right now could come back after its removal.
+        self._all_dirty |= self._send_lock.locked() and bool(delta.services_removed)
         # A service may arrive before its network, or before the subnet that was added for its tasks.
         self._all_dirty |= self._was_refused and bool(delta.networks)
         if delta.networks:
@@ -323,11 +345,19 @@ class NetworkSync:
                 requests.append(self._start(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}))
         self._dirty_services.update(dict.fromkeys(delta.services))
         for service_id, rows in delta.endpoints.items():
-            if (pending := self._dirty_services.setdefault(service_id, {})) is not None:
+            pending = self._dirty_services.setdefault(service_id, {})
+            if pending is not None:  # otherwise all of its rows are compared anyway
                 pending.update(rows)
         self._dirty_peers |= delta.peers
         if delta.ingress_changed:
             self._mark_dirty(key for key, service in assigned.services.items() if service.routes)
+        requests += self._start_removals(assigned, delta)
+        self._wake.set()
+        return requests
+
+    def _start_removals(self, assigned: AssignedObjects, delta: AssignmentDelta) -> list[asyncio.Task[JsonObject]]:
+        """Schedules the removal of services and networks, each after its ports."""
+        requests: list[asyncio.Task[JsonObject]] = []
         for service_id, old in delta.services_removed.items():
             self._dirty_services.pop(service_id, None)
             self._record_routes(service_id, None)
@@ -351,7 +381,6 @@ class NetworkSync:
             self._start(protocol.OP_NETWORK_REMOVE, {"id": network_id})
             for network_id in {*delta.networks_removed, *(kept_for_ports - assigned.networks.keys())}
         )
-        self._wake.set()
         return requests
 
     async def run(self) -> None:
@@ -367,7 +396,10 @@ class NetworkSync:
             confirm, self._to_confirm = self._to_confirm, ""
             try:
                 async with self._send_lock:
-                    await (self._send_full_state() if self._all_dirty else self._send_services())
+                    if self._all_dirty:
+                        await self._send_full_state()
+                    else:
+                        await self._send_services()
                 if confirm:
                     # UDP flows stick to a task after it leaves the load balancer, so the task must keep running until
                     # they have been moved.
@@ -397,7 +429,8 @@ class NetworkSync:
         """Records a service as it was sent to the network process, or None if it was removed."""
         if is_whole:
             self.routes.addresses.pop(service_id, None)  # its network may have been created again
-        if service is not None and service.routes and self._assigned_objects.ingress is not None:
+        serves_routes = self._assigned_objects.ingress is not None
+        if serves_routes and service is not None and service.routes:
             self.routes.record(service_id, route_endpoints(service, self._local_node, self._spanning(service)))
         else:
             self.routes.record(service_id, None)
@@ -418,11 +451,11 @@ class NetworkSync:
 
     async def _settle_flows(self) -> None:
         """Waits until no flow uses a removed backend. The network process waits for their final replies."""
-        settled = False
-        while not settled:
-            settled = (await self._send(protocol.OP_FLOWS_SETTLE)).get("settled") is not False
-            if not settled:
-                await asyncio.sleep(_SETTLE_INTERVAL_S)
+        while True:
+            response = await self._send(protocol.OP_FLOWS_SETTLE)
+            if response.get("settled", True):  # a refused request has an empty response
+                return
+            await asyncio.sleep(_SETTLE_INTERVAL_S)
 
     async def applied(self) -> str:
         """Waits until an assignment set that needs confirmation has taken effect, and returns the latest such set."""
@@ -431,8 +464,11 @@ class NetworkSync:
         return self._confirmed
 
     def _port_requests(self, service_id: str) -> list[tuple[str, JsonObject]]:
-        desired, requests = self._service_ports(service_id), []
-        if closed := {key[2] for key in self._ports.by_service.get(service_id, {}).keys() - desired.keys()}:
+        desired = self._service_ports(service_id)
+        sent = self._ports.by_service.get(service_id, {})
+        closed = {port.published for key, port in sent.items() if key not in desired}
+        requests = []
+        if closed:
             # A port that passes to another service is redirected first, so that it never closes.
             for other_id, other in self._assigned_objects.services.items():
                 if other_id != service_id and any(port.published_port in closed for port in other.ports):
@@ -442,7 +478,9 @@ class NetworkSync:
     def _service_ports(self, service_id: str) -> Ports:
         """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
         service = self._assigned_objects.services.get(service_id)
-        if self._ports_closed or service is None or service.ingress_network_id not in self._assigned_objects.networks:
+        if self._ports_closed or service is None:
+            return {}
+        if service.ingress_network_id not in self._assigned_objects.networks:
             return {}
         with FaultBoundary(service_id):
             ports = published_ports(service, self._local_node, self._spanning(service))
@@ -457,9 +495,8 @@ class NetworkSync:
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             for service_id, service in self._assigned_objects.services.items():
-                if any(is_interface_name(port.host_ip) for port in service.ports) and (
-                    self._service_ports(service_id) != self._ports.by_service.get(service_id, {})
-                ):
+                uses_interface = any(is_interface_name(port.host_ip) for port in service.ports)
+                if uses_interface and self._service_ports(service_id) != self._ports.by_service.get(service_id, {}):
                     self._republish(service_id)
 
     def _republish(self, service_id: str) -> None:
@@ -484,19 +521,20 @@ class NetworkSync:
     def _start(self, operation: str, fields: JsonObject) -> asyncio.Task[JsonObject]:
         request = asyncio.get_running_loop().create_task(self._send_if_connected(operation, fields))
         self._scheduled += 1
+        # Callbacks run in order, so this one follows the task's first step, which sends the request.
         asyncio.get_running_loop().call_soon(self._count_as_sent)
         return request
 
     def _count_as_sent(self) -> None:
         self._scheduled -= 1
 
-    async def _follow_scheduled(self) -> None:
+    async def _wait_for_scheduled(self) -> None:
         while self._scheduled:  # noqa: ASYNC110 -- they are sent in the next turn of the loop
             await asyncio.sleep(0)
 
     async def _send_about(self, concerned_id: str, operation: str, **fields: object) -> None:
         """Sends a request that concerns a network after the one that creates it, and not if it has been withdrawn."""
-        await self._follow_scheduled()
+        await self._wait_for_scheduled()
         if concerned_id in self._assigned_objects.networks:
             await self._send(operation, **fields)
 

@@ -36,6 +36,7 @@ class DnsCache:
 
     def find(self, data: bytes, rotation: int) -> tuple[bytes, str] | None:
         """Returns the cached response and its outcome, or None. ``rotation`` selects the first address."""
+        # Versions only grow, so a change of any zone changes the sum.
         version = sum([zone.version for zone in self._zones])
         if self._version != version:
             self._version = version
@@ -64,11 +65,17 @@ class DnsCache:
         if len(self._answers) >= _MAX_ENTRIES:
             self._answers.clear()
         if round_robin_count < 2:
-            answer = _Answer(outcome, response[2:], b"", b"", 1, 0)
+            answer = _Answer(outcome, head=response[2:], records=b"", tail=b"", count=1, record_bytes=0)
         else:
             start, size = message.first_record(query, response)
             end = start + round_robin_count * size
+            records = response[start:end]
             answer = _Answer(
-                outcome, response[2:start], 2 * response[start:end], response[end:], round_robin_count, size
+                outcome,
+                head=response[2:start],
+                records=records + records,
+                tail=response[end:],
+                count=round_robin_count,
+                record_bytes=size,
             )
         self._answers[data[2:]] = answer

@@ -9,17 +9,33 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-TYPE_A, TYPE_PTR, TYPE_AAAA, TYPE_SRV, TYPE_OPT, TYPE_ANY = 1, 12, 28, 33, 41, 255
+TYPE_A = 1
+TYPE_PTR = 12
+TYPE_AAAA = 28
+TYPE_SRV = 33
+TYPE_OPT = 41
+TYPE_ANY = 255
 CLASS_IN, CLASS_ANY = 1, 255
-NOERROR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 0, 2, 3, 4, 5, 16
+NOERROR = 0
+SERVFAIL = 2
+NXDOMAIN = 3
+NOTIMP = 4
+REFUSED = 5
+BADVERS = 16
 MIN_UDP_BYTES = 512
 #: The advertised EDNS payload size, which avoids fragmentation on any path.
 EDNS_UDP_BYTES = 1232
 _MAX_UDP_BYTES = 65_507
 #: Where the search for a query's EDNS record ends, which limits its cost. Two names of full length fit before it.
 _LAST_RECORD_OFFSET = 600
-_FLAG_QR, _FLAG_AA, _FLAG_TC, _FLAG_RD, _FLAG_RA = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
+_FLAG_QR = 0x8000  # a response
+_FLAG_AA = 0x0400  # authoritative
+_FLAG_TC = 0x0200  # truncated
+_FLAG_RD = 0x0100  # recursion desired
+_FLAG_RA = 0x0080  # recursion available
+#: The ID, the flags, and the number of records in each of the four sections.
 _HEADER = struct.Struct(">HHHHHH")
+#: What follows a record's name: type, class, TTL and the length of the data.
 _RECORD = struct.Struct(">HHIH")
 _HEX_DIGITS = frozenset("0123456789abcdef")
 _POINTER_TO_QUESTION = b"\xc0\x0c"
@@ -54,14 +70,14 @@ class Query:
 
 def parse_query(data: bytes) -> Query:
     """Parses a query, or raises MalformedMessage."""
-    if len(data) < 12:
+    if len(data) < _HEADER.size:
         raise MalformedMessage("shorter than a header")
     number, flags, questions, answers, authorities, additional = _HEADER.unpack_from(data)
     if flags & _FLAG_QR:
         raise MalformedMessage("a response, not a query")
     if questions != 1:
         raise MalformedMessage("expected exactly one question")
-    labels, offset = _read_plain_name(data, 12)
+    labels, offset = _read_plain_name(data, _HEADER.size)
     if offset + 4 > len(data):
         raise MalformedMessage("the question is truncated")
     kind, klass = struct.unpack_from(">HH", data, offset)
@@ -74,7 +90,7 @@ def parse_query(data: bytes) -> Query:
         name=b".".join(labels).decode("latin-1").lower(),
         kind=kind,
         klass=klass,
-        question=bytes(data[12:end]),
+        question=bytes(data[_HEADER.size : end]),
         recursion_desired=bool(flags & _FLAG_RD),
         opcode=flags >> 11 & 15,
         udp_limit_bytes=limit,
@@ -107,13 +123,14 @@ def _find_edns(data: bytes, offset: int, records: int) -> tuple[int, int | None]
     """Returns the EDNS payload size and version from the records after the question."""
     for _ in range(records):
         offset = _skip_name(data, offset)
-        if offset + 10 > len(data):
+        if offset + _RECORD.size > len(data):
             raise MalformedMessage("a record is truncated")
         kind, klass, ttl, length = _RECORD.unpack_from(data, offset)
-        offset += 10 + length
+        offset += _RECORD.size + length
         if offset > len(data):
             raise MalformedMessage("a record's data is truncated")
         if kind == TYPE_OPT:
+            # This record has the size in place of its class, and the version in its TTL (RFC 6891, 6.1).
             return max(MIN_UDP_BYTES, min(klass, _MAX_UDP_BYTES)), ttl >> 16 & 0xFF
     return MIN_UDP_BYTES, None
 
@@ -124,7 +141,7 @@ def _skip_name(data: bytes, offset: int) -> int:
         length = data[offset]
         if length == 0:
             return offset + 1
-        if length >= 0xC0:
+        if length >= 0xC0:  # a compression pointer ends the name
             return offset + 2
         if length > 63:
             break
@@ -156,12 +173,13 @@ def build_answer(query: Query, rcode: int, records: Records | None = None, *, li
     limit = query.udp_limit_bytes if limit_bytes is None else limit_bytes
     tail = b""
     if query.edns_version is not None:
+        # The header has only four bits for the response code. The EDNS record holds the others.
         tail = b"\0" + struct.pack(">HHBBHH", TYPE_OPT, EDNS_UDP_BYTES, rcode >> 4, 0, 0, 0)
     parts: list[bytes] = []
     extra: list[bytes] = []
     truncated = False
     if records is not None:
-        room = limit - 12 - len(query.question) - len(tail)
+        room = limit - _HEADER.size - len(query.question) - len(tail)
         for data in records.data:
             record = _POINTER_TO_QUESTION + _RECORD.pack(records.kind, CLASS_IN, records.ttl_s, len(data)) + data
             room -= len(record)
@@ -171,7 +189,10 @@ def build_answer(query: Query, rcode: int, records: Records | None = None, *, li
             parts.append(record)
         extra = _fitting(records.additional, room) if not truncated else []
     flags = _FLAG_QR | _FLAG_AA | _FLAG_RA | query.opcode << 11 | (rcode & 15)
-    flags |= (_FLAG_RD if query.recursion_desired else 0) | (_FLAG_TC if truncated else 0)
+    if query.recursion_desired:
+        flags |= _FLAG_RD
+    if truncated:
+        flags |= _FLAG_TC
     header = _HEADER.pack(query.id, flags, 1, len(parts), 0, len(extra) + (1 if tail else 0))
     return header + query.question + b"".join((*parts, *extra)) + tail
 
@@ -199,19 +220,21 @@ def encode_srv(port: int, name: bytes) -> bytes:
 
 def first_record(query: Query, response: bytes) -> tuple[int, int]:
     """Returns the offset and size of the first record in a response from ``build_answer``."""
-    start = 12 + len(query.question)
-    name = len(_POINTER_TO_QUESTION)
-    return start, name + _RECORD.size + _RECORD.unpack_from(response, start + name)[3]
+    start = _HEADER.size + len(query.question)
+    name_bytes = len(_POINTER_TO_QUESTION)
+    *_, data_bytes = _RECORD.unpack_from(response, start + name_bytes)
+    return start, name_bytes + _RECORD.size + data_bytes
 
 
 def answers_query(data: bytes, query_id: int, question: bytes) -> bool:
     """Returns whether ``data`` is the response to a query that was sent upstream."""
-    if len(data) < 12 + len(question):
+    if len(data) < _HEADER.size + len(question):
         return False
     number, flags, questions, *_ = _HEADER.unpack_from(data)
-    echoed = bytes(data[12 : 12 + len(question)])
-    same = echoed.lower() == question.lower()
-    return number == query_id and bool(flags & _FLAG_QR) and questions == 1 and same
+    echoed = bytes(data[_HEADER.size : _HEADER.size + len(question)])
+    is_response = number == query_id and bool(flags & _FLAG_QR)
+    has_same_question = questions == 1 and echoed.lower() == question.lower()
+    return is_response and has_same_question
 
 
 def rcode_of(data: bytes) -> int:
@@ -251,7 +274,8 @@ def reverse_address(name: str) -> bytes | None:
         return None
     octets = []
     for label in reversed(labels[:4]):
-        if not (label.isascii() and label.isdigit()) or len(label) > 3 or int(label) > 255:
+        is_short_number = label.isascii() and label.isdigit() and len(label) <= 3
+        if not is_short_number or int(label) > 255:
             return None
         octets.append(int(label))
     return bytes(octets)

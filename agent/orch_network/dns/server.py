@@ -21,7 +21,7 @@ from orch_network.dns import message, zone
 from orch_network.dns.cache import DnsCache
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
 from orch_network.dns.shares import Asker, FairShares
-from orch_network.dns.upstream import Upstream, UpstreamServers
+from orch_network.dns.upstream import Outcome, Upstream, UpstreamServers
 
 #: Once a stack has had this many datagrams read in a turn of the loop, each of its other tasks gets only one.
 _UDP_BURST = 32
@@ -60,6 +60,16 @@ class _TaskState:
     view: DnsView
     sockets: ResolverSockets
     connections: set[_TcpConnection] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class _LocalAnswer:
+    response: bytes
+    #: The label for the query counter.
+    outcome: str
+    #: The number of records that take turns at being the first.
+    round_robin_count: int = 1
+    is_cacheable: bool = True
 
 
 class DnsServer:
@@ -101,7 +111,8 @@ class DnsServer:
 
     # ---- UDP -------------------------------------------------------------------------------------------------------
     def _on_udp(self, served: _TaskState) -> None:
-        udp, stack_id = served.sockets.udp, served.view.stack_id
+        udp = served.sockets.udp
+        stack_id = served.view.stack_id
         if not self._reads_in_turn:
             self._loop.soon(self._reads_in_turn.clear)
         for _ in range(max(1, _UDP_BURST - self._reads_in_turn[stack_id])):
@@ -154,18 +165,18 @@ class DnsServer:
         limit = _QUERY_BYTES if over_tcp else None
         local = self._answer_locally(view, query, limit)
         if local is not None:
-            response, outcome, round_robin_count = local
-            self._counters.dns(outcome)
-            if round_robin_count and not over_tcp:
-                view.cache.put(query, data, response, outcome, round_robin_count)
-            send(response)
+            self._counters.dns(local.outcome)
+            if local.is_cacheable and not over_tcp:  # a response over TCP may be too large for UDP
+                view.cache.put(query, data, local.response, local.outcome, local.round_robin_count)
+            send(local.response)
             return
 
-        def reply(response: bytes | None, outcome: str) -> None:
+        def reply(response: bytes | None, outcome: Outcome) -> None:
             self._counters.dns(outcome)
-            is_unknown = (
-                outcome == "no_upstream" if response is None else message.rcode_of(response) == message.NXDOMAIN
-            )
+            if response is None:
+                is_unknown = outcome is Outcome.NO_UPSTREAM
+            else:
+                is_unknown = message.rcode_of(response) == message.NXDOMAIN
             if is_unknown and "." not in query.name:
                 # A task may get this name at any moment. Without an SOA record, nobody caches the answer (RFC 2308, 5).
                 response = message.build_answer(query, message.NXDOMAIN, limit_bytes=limit)
@@ -184,27 +195,21 @@ class DnsServer:
         if not (servers and view.uses_tunnel(servers)):
             return UpstreamServers(servers)
         # Inside the task, a loopback address is not the node's resolver.
-        return UpstreamServers(
-            tuple(each for each in servers if not each.startswith(("127.", "::1"))), view.open_socket
-        )
+        reachable = tuple(server for server in servers if not server.startswith(("127.", "::1")))
+        return UpstreamServers(reachable, view.open_socket)
 
-    def _answer_locally(self, view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
-        """Answers a query from the task's zones.
-
-        Returns:
-            The response, its outcome and the number of round-robin records (0 disables caching), or None if the name is
-                not local.
-        """
+    def _answer_locally(self, view: DnsView, query: Query, limit: int | None) -> _LocalAnswer | None:
+        """Answers a query from the task's zones. Returns None if the name is not local."""
         rcode = _error_rcode(query)
         if rcode:
-            return message.build_answer(query, rcode, limit_bytes=limit), "refused", 0
+            return _LocalAnswer(message.build_answer(query, rcode, limit_bytes=limit), "refused", is_cacheable=False)
         if query.kind == message.TYPE_PTR:
             address = message.reverse_address(query.name)
             names = zone.reverse(view.zones, address) if address is not None else ()
             if not names:
                 return None
             records = Records(message.TYPE_PTR, [message.encode_name(name) for name in names], limits.DNS_TTL_S)
-            return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", 1
+            return _LocalAnswer(message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local")
         addresses = zone.lookup(view.zones, query.name, view.stack_id)
         if addresses is None:
             return self._answer_srv(view, query, limit) if query.name.startswith("_") else None
@@ -212,21 +217,23 @@ class DnsServer:
         kind, found = (message.TYPE_AAAA, addresses.ipv6) if wants_ipv6 else (message.TYPE_A, addresses.ipv4)
         if not found or query.kind not in (kind, message.TYPE_ANY):
             # The name exists but has no record of this type. Reply with NODATA instead of forwarding.
-            return message.build_answer(query, message.NOERROR, limit_bytes=limit), "local_empty", 1
+            return _LocalAnswer(message.build_answer(query, message.NOERROR, limit_bytes=limit), "local_empty")
         self._rotation += 1
         records = Records(kind, zone.rotated(found, self._rotation), limits.DNS_TTL_S)
-        return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", len(found)
+        return _LocalAnswer(
+            message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", len(found)
+        )
 
     @staticmethod
-    def _answer_srv(view: DnsView, query: Query, limit: int | None) -> tuple[bytes, str, int] | None:
+    def _answer_srv(view: DnsView, query: Query, limit: int | None) -> _LocalAnswer | None:
         """Answers ``_PORT._PROTOCOL.SERVICE``. Unknown port names and services without tasks yield NXDOMAIN."""
         found = zone.srv_targets(view.zones, query.name, view.stack_id)
         if found is None:
             return None
         if not found:
-            return message.build_answer(query, message.NXDOMAIN, limit_bytes=limit), "local_empty", 1
+            return _LocalAnswer(message.build_answer(query, message.NXDOMAIN, limit_bytes=limit), "local_empty")
         if query.kind not in (message.TYPE_SRV, message.TYPE_ANY):
-            return message.build_answer(query, message.NOERROR, limit_bytes=limit), "local_empty", 1
+            return _LocalAnswer(message.build_answer(query, message.NOERROR, limit_bytes=limit), "local_empty")
         data, additional = [], []
         for server in found:
             name = message.encode_name(server.name)
@@ -234,7 +241,7 @@ class DnsServer:
             for kind, addresses in zip((message.TYPE_A, message.TYPE_AAAA), server.addresses, strict=True):
                 additional += [message.encode_record(name, kind, address, limits.DNS_TTL_S) for address in addresses]
         records = Records(message.TYPE_SRV, data, limits.DNS_TTL_S, additional)
-        return message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local", 1
+        return _LocalAnswer(message.build_answer(query, message.NOERROR, records, limit_bytes=limit), "local")
 
 
 def _error_rcode(query: Query) -> int:

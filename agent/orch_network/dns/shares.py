@@ -36,10 +36,11 @@ class FairShares:
             return False
         if self.used < self._limit:
             return True
-        ((stack_id, most),) = self._used_by_stack.most_common(1)
+        stack_id, most = self._used_by_stack.most_common(1)[0]
         if _gives_way(most, self._used_by_stack[asker.stack_id]):
             places = max(self._places[stack_id].values(), key=len)
         else:
+            # The asker's stack has its share, so the place must come from one of its own tasks.
             places = max(own_tasks.values(), key=len)
             if not _gives_way(len(places), own):
                 return False

@@ -14,6 +14,7 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import StrEnum
 
 from orch_kernel import KernelError
 from orch_kernel.loop import READ, WRITE, Loop, Timer
@@ -24,8 +25,19 @@ from orch_network.dns.message import Query
 from orch_network.dns.shares import Asker, FairShares
 from orch_network.errors import InvalidRequest
 
-#: Called once with the response (carrying the client's ID) or None, and the outcome label for the counter.
-Reply = Callable[[bytes | None, str], None]
+
+class Outcome(StrEnum):
+    """What became of a query for an external name. The values are labels of the query counter."""
+
+    FORWARDED = "forwarded"
+    FORWARDED_FAILURE = "forwarded_failure"
+    TIMEOUT = "timeout"
+    OVERLOAD = "overload"
+    NO_UPSTREAM = "no_upstream"
+
+
+#: Called once with the response (carrying the client's ID) or None, and the outcome.
+Reply = Callable[[bytes | None, Outcome], None]
 _REREAD_EVERY_S = 5.0
 _DNS_PORT = 53
 
@@ -78,7 +90,8 @@ class Upstream:
                     self._servers = parse_resolv_conf(file.read(1 << 16))
                 self._stamp = stamp
         except OSError:
-            self._servers, self._stamp = (), None
+            self._servers = ()
+            self._stamp = None
         return self._servers
 
     def forward(
@@ -86,13 +99,13 @@ class Upstream:
     ) -> None:
         """Forwards a query. ``reply`` is called immediately if there are no servers or too many queries in flight."""
         if not servers.addresses:
-            reply(None, "no_upstream")
+            reply(None, Outcome.NO_UPSTREAM)
             return
         if not self._in_flight.make_room(asker):
-            reply(None, "overload")
+            reply(None, Outcome.OVERLOAD)
             return
 
-        def finished(response: bytes | None, outcome: str) -> None:
+        def finished(response: bytes | None, outcome: Outcome) -> None:
             self._in_flight.release(asker, exchange.give_way)
             reply(response, outcome)
 
@@ -142,9 +155,9 @@ class _Exchange:
         self._close()
         if not self._servers:
             if self._fallback is not None:
-                self._reply(message.with_id(self._fallback, self._query.id), "forwarded_failure")
+                self._reply(message.with_id(self._fallback, self._query.id), Outcome.FORWARDED_FAILURE)
             else:
-                self._reply(None, "timeout")
+                self._reply(None, Outcome.TIMEOUT)
             return
         server = self._servers.pop(0)
         kind = socket.SOCK_STREAM if self._by_tcp else socket.SOCK_DGRAM
@@ -166,7 +179,7 @@ class _Exchange:
     def give_way(self) -> None:
         """Fails the query, because another task needs its place."""
         self._close()
-        self._reply(None, "overload")
+        self._reply(None, Outcome.OVERLOAD)
 
     def _close(self) -> None:
         if self._timer is not None:
@@ -206,8 +219,9 @@ class _Exchange:
             return
         received = self._tcp.received
         received += chunk
-        if len(received) >= 2 and len(received) >= 2 + int.from_bytes(received[:2], "big"):
-            answer = bytes(received[2 : 2 + int.from_bytes(received[:2], "big")])
+        end = 2 + int.from_bytes(received[:2], "big")  # a message begins with its length
+        if len(received) >= end:
+            answer = bytes(received[2:end])
             if message.answers_query(answer, self._id, self._query.question):
                 self._handle_response(answer)
             else:
@@ -219,8 +233,8 @@ class _Exchange:
         if not message.answers_query(data, self._id, self._query.question):
             return  # unrelated packet: keep waiting until the timeout
         if message.rcode_of(data) in (message.SERVFAIL, message.REFUSED, message.NOTIMP):
-            self._fallback = data
+            self._fallback = data  # the client gets it if no other server does better
             self.start()
             return
         self._close()
-        self._reply(message.with_id(data, self._query.id), "forwarded")
+        self._reply(message.with_id(data, self._query.id), Outcome.FORWARDED)

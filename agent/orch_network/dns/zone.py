@@ -93,6 +93,13 @@ class _Records:
         return guest_names(self.service, self._suffix)
 
 
+class _Match(NamedTuple):
+    """The services that answer for a name, and the form of the name that they have."""
+
+    key: str
+    services: list[_Records]
+
+
 class Zone:
     """The DNS records of one network. An update indexes only the tasks that have changed."""
 
@@ -110,7 +117,9 @@ class Zone:
     def put(self, service: Service) -> None:
         """Adds or replaces the records of a service."""
         new = _Records(service, self._suffix)
-        if (old := self._records.get(service.id)) is None or old.keys != new.keys:
+        old = self._records.get(service.id)
+        if old is None or old.keys != new.keys:
+            # The names of slots derive from the service's names, so all tasks are indexed again.
             self.remove(service.id)
             for key in new.keys:
                 self._services.setdefault(key, []).append(service.id)
@@ -127,15 +136,27 @@ class Zone:
 
     def _index(self, old: Service, new: Service, names: Sequence[str]) -> None:
         self.version += 1
-        for is_starting, lists in ((False, (old.endpoints, new.endpoints)), (True, (old.starting, new.starting))):
-            removed, added = difference(*lists)
-            for endpoint in removed:
-                for key in _task_keys(endpoint, names):
-                    _discard(self._tasks, key, _Task(endpoint.task_id, new.id, is_starting, endpoint))
-            for endpoint in added:
-                task = _Task(endpoint.task_id, new.id, is_starting, endpoint)
-                for key in _task_keys(endpoint, names):
-                    self._tasks.setdefault(key, []).append(task)
+        self._index_tasks(new.id, names, old.endpoints, new.endpoints, is_starting=False)
+        self._index_tasks(new.id, names, old.starting, new.starting, is_starting=True)
+
+    def _index_tasks(
+        self,
+        service_id: str,
+        names: Sequence[str],
+        old: Sequence[Endpoint],
+        new: Sequence[Endpoint],
+        *,
+        is_starting: bool,
+    ) -> None:
+        removed, added = difference(old, new)
+        for endpoint in removed:
+            task = _Task(endpoint.task_id, service_id, is_starting, endpoint)
+            for key in _task_keys(endpoint, names):
+                _discard(self._tasks, key, task)
+        for endpoint in added:
+            task = _Task(endpoint.task_id, service_id, is_starting, endpoint)
+            for key in _task_keys(endpoint, names):
+                self._tasks.setdefault(key, []).append(task)
 
     def _named(self, key: str) -> Collection[str]:
         """Returns the IDs of the services that have a name or alias."""
@@ -146,12 +167,14 @@ class Zone:
         tasks = [task.service_id for task in self._tasks.get(key, ())]
         return dict.fromkeys((*self._named(key), *self._named(key.removeprefix("tasks.")), *tasks))
 
-    def _find(self, owners: Callable[[str], Collection[str]], name: str, scope: str) -> tuple[str, list[_Records]]:
+    def _find(self, owners: Callable[[str], Collection[str]], name: str, scope: str) -> _Match:
         """Returns the first form of a name for which any services answer, and those services."""
         for key in (name, name.removesuffix(self._suffix)):
-            if found := [each for each in map(self._records.__getitem__, owners(key)) if _answers(each, name, scope)]:
-                return key, found
-        return name, []
+            candidates = [self._records[service_id] for service_id in owners(key)]
+            found = [records for records in candidates if _answers(records, name, scope)]
+            if found:
+                return _Match(key, found)
+        return _Match(name, [])
 
     def _addresses(self, key: str, found: list[_Records]) -> Iterator[Addresses]:
         endpoints = self._endpoints(key)
@@ -169,20 +192,21 @@ class Zone:
         healthy: dict[str, list[Endpoint]] = {}
         starting: dict[str, list[Endpoint]] = {}
         for task in self._tasks.get(key, ()):
-            (starting if task.is_starting else healthy).setdefault(task.service_id, []).append(task.endpoint)
+            by_service = starting if task.is_starting else healthy
+            by_service.setdefault(task.service_id, []).append(task.endpoint)
         return starting | healthy
 
     def belongs_to(self, name: str, scope: str) -> bool:
         """Returns whether a name belongs to a scope. This includes any ``SLOT.NAME`` of its services, even if empty."""
+        if self._find(self._owners, name, scope).services:
+            return True
         slot, _, service_name = name.partition(".")
-        return bool(
-            self._find(self._owners, name, scope)[1]
-            or (slot.isdecimal() and self._find(self._named, service_name, scope)[1])
-        )
+        return slot.isdecimal() and bool(self._find(self._named, service_name, scope).services)
 
     def lookup(self, name: str, scope: str = _MEMBERS) -> Addresses | None:
         """Returns the addresses of a lower-case name in a scope, or None."""
-        matches = list(self._addresses(*self._find(self._owners, name, scope)))
+        found = self._find(self._owners, name, scope)
+        matches = list(self._addresses(found.key, found.services))
         if not matches:
             # A slot that has no task yet is not looked up outside, where the negative answer may be valid for a day.
             return Addresses((), ()) if scope != _GUESTS and self.belongs_to(name, scope) else None
@@ -190,24 +214,30 @@ class Zone:
 
     def srv_targets(self, name: str, scope: str = _MEMBERS) -> tuple[SrvTarget, ...] | None:
         """Returns the targets of ``_PORT._PROTOCOL.SERVICE`` in a scope, or None."""
-        port, protocol, service_name = (*name.split(".", 2), "", "")[:3]
-        services = [records.service for records in self._find(self._named, service_name, scope)[1]]
-        if not services or port[:1] != "_" or protocol[:1] != "_":
+        port, _, rest = name.partition(".")
+        protocol, _, service_name = rest.partition(".")
+        services = [records.service for records in self._find(self._named, service_name, scope).services]
+        is_srv_name = port.startswith("_") and protocol.startswith("_")
+        if not services or not is_srv_name:
             return None
-        return tuple(
-            SrvTarget(number, f"{_task_name(endpoint, service)}{self._suffix}", _addresses_of(endpoint))
-            for service in services
-            if (number := _port_number(service, port[1:], protocol[1:]))
-            for endpoint in service.endpoints
-        )
+        targets = []
+        for service in services:
+            number = _port_number(service, port[1:], protocol[1:])
+            if number:
+                targets += [
+                    SrvTarget(number, _task_name(endpoint, service) + self._suffix, _addresses_of(endpoint))
+                    for endpoint in service.endpoints
+                ]
+        return tuple(targets)
 
     def reverse(self, address: bytes) -> tuple[str, ...]:
         """Returns the names of an address, if it is in this network."""
-        endpoints = self._endpoints(address)
-        names = {
-            key: min(_task_name(task, self._records[key].service) for task in tasks) for key, tasks in endpoints.items()
-        }
-        names |= {key: self._records[key].service.name.lower() for key in self._services.get(address, ())}
+        names = {}
+        for service_id, tasks in self._endpoints(address).items():
+            service = self._records[service_id].service
+            names[service_id] = min(_task_name(task, service) for task in tasks)
+        for service_id in self._services.get(address, ()):
+            names[service_id] = self._records[service_id].service.name.lower()
         return tuple(name + self._suffix for name in names.values())
 
 
@@ -235,13 +265,17 @@ def _port_number(service: Service, port: str, protocol: str) -> int:
         return 0
     if port.isascii() and port.isdecimal():
         return int(port) if len(port) <= 5 and int(port) < 65_536 else 0
-    key = (port, protocol)
-    return next((entry.number for entry in service.ports if (entry.name.lower(), entry.protocol) == key), 0)
+    for entry in service.ports:
+        if entry.name.lower() == port and entry.protocol == protocol:
+            return entry.number
+    return 0
 
 
 def _task_name(endpoint: Endpoint, service: Service) -> str:
     """Returns the DNS name of a task without the network suffix."""
-    name = f"{endpoint.slot}.{service.name}" if endpoint.slot else next(iter(endpoint.aliases), service.name)
+    if endpoint.slot:
+        return f"{endpoint.slot}.{service.name}".lower()
+    name = endpoint.aliases[0] if endpoint.aliases else service.name
     return name.lower()
 
 
@@ -276,7 +310,7 @@ def guest_names(service: Service, suffix: str) -> frozenset[str]:
 
 def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:
     """Returns the first scope that has a name: the task's own stack, all services but guests, or the guests."""
-    for scope in dict.fromkeys((stack_id, _MEMBERS)):
+    for scope in dict.fromkeys((stack_id, _MEMBERS)):  # they are the same for a task without a stack
         if any(zone.belongs_to(name, scope) for zone in zones):
             return scope
     return _GUESTS
@@ -296,7 +330,8 @@ def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | 
 def srv_targets(zones: Sequence[Zone], name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
     """Returns the SRV targets that a task in ``zones`` can see, or None if the service is unknown."""
     scope = _scope(zones, name.split(".", 2)[-1], stack_id)
-    matches = [each for zone in zones if (each := zone.srv_targets(name, scope)) is not None]
+    answers = [zone.srv_targets(name, scope) for zone in zones]
+    matches = [targets for targets in answers if targets is not None]
     return tuple(target for entry in matches for target in entry) if matches else None
 
 

@@ -104,7 +104,11 @@ class ProxyConfigWriter:
             for port in sorted(ports, key=lambda port: port.key)
             for host_ip in proxy_addresses(port, routers[port.network_id].families)
         )
-        if desired == self._written or not (desired or self._written or os.path.exists(self._directory)):
+        if desired == self._written:
+            return
+        # The directory may hold a list that a previous network process has written.
+        is_proxy_in_use = desired or self._written or os.path.exists(self._directory)
+        if not is_proxy_in_use:
             return
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
         path = f"{self._directory}/{FILE_NAME}"

@@ -25,7 +25,8 @@ def header(version: int, client: Address, server: Address) -> bytes:
     """
     if not version:
         return b""
-    source, destination = (host.removeprefix(_MAPPED).partition("%")[0] for host in (client[0], server[0]))
+    source = _plain_host(client[0])
+    destination = _plain_host(server[0])
     is_ipv6 = ":" in source
     if version == 1:
         return f"PROXY TCP{6 if is_ipv6 else 4} {source} {destination} {client[1]} {server[1]}\r\n".encode()
@@ -34,3 +35,8 @@ def header(version: int, client: Address, server: Address) -> bytes:
     addresses += client[1].to_bytes(2, "big") + server[1].to_bytes(2, "big")
     kind = _STREAM_OVER_IPV6 if is_ipv6 else _STREAM_OVER_IPV4
     return _SIGNATURE + bytes((_VERSION_2_PROXIED, kind)) + len(addresses).to_bytes(2, "big") + addresses
+
+
+def _plain_host(host: str) -> str:
+    """Removes a zone ID, and the prefix with which a dual-stack socket reports IPv4 addresses."""
+    return host.removeprefix(_MAPPED).partition("%")[0]

@@ -39,7 +39,7 @@ MAX_CONNECTIONS: Final = 16_384
 #: Two sockets, and two pipes when both receivers are slow.
 _FDS_PER_CONNECTION: Final = 6
 _RESERVED_FDS: Final = 256
-_ACCEPTS: Final = 64
+_ACCEPTS_PER_TURN: Final = 64
 _BACKLOG: Final = 4096
 _RETRY_S: Final = 2.0
 
@@ -114,7 +114,10 @@ class Proxy:
 
     def hand_over(self) -> None:
         """Exits so that the keeper starts a successor, while a child process drains the established connections."""
-        if not self._connections or os.fork():
+        if not self._connections:
+            os._exit(0)
+        is_parent = os.fork() != 0
+        if is_parent:
             os._exit(0)
         os.setsid()
         self._is_draining = True
@@ -151,11 +154,14 @@ class Proxy:
         sock.setblocking(False)  # noqa: FBT003 -- the standard library's signature
         listener = self._listeners[port.name] = Listener(port, sock)
         if not self._is_full:
-            self._loop.watch(sock.fileno(), lambda _events: self._accept(listener))
+            self._watch(listener)
+
+    def _watch(self, listener: Listener) -> None:
+        self._loop.watch(listener.socket.fileno(), lambda _events: self._accept(listener))
 
     # ---- connections -----------------------------------------------------------------------------------------------
     def _accept(self, listener: Listener) -> None:
-        for _ in range(_ACCEPTS):
+        for _ in range(_ACCEPTS_PER_TURN):
             if len(self._connections) >= self._limit:
                 self._pause()
                 return
@@ -189,11 +195,12 @@ class Proxy:
         if self._is_full:
             self._is_full = False
             for listener in self._listeners.values():
-                self._loop.watch(listener.socket.fileno(), lambda _events, ready=listener: self._accept(ready))  # type: ignore[misc]
+                self._watch(listener)
         self._exit_if_idle()
 
     def _exit_if_idle(self) -> None:
-        if not (self._listeners or self._connections or self._failing):
+        has_work = self._listeners or self._connections or self._failing
+        if not has_work:
             self._loop.stop()
 
 

@@ -29,6 +29,7 @@ SYN_RETRIES: Final = 3
 _F_SETPIPE_SZ: Final = 1031
 _FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 _ALL_EVENTS: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
+#: SO_LINGER with a time of 0, which makes close(2) send a reset.
 _RESET: Final = struct.pack("ii", 1, 0)
 
 
@@ -226,7 +227,7 @@ class ProxiedConnection:
         if all(flow.is_done for flow in self._flows):
             self._close()
         elif any(more):
-            self._loop.soon(self._move)
+            self._loop.soon(self._move)  # edge-triggered events do not report the remaining data again
 
     def abort(self) -> None:
         """Aborts the connection, sending a reset to both sides."""

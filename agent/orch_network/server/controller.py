@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated
@@ -24,7 +24,7 @@ from orch_kernel import KernelError
 from orch_kernel.fdstore import FdStore
 from orch_kernel.loop import Loop, Timer
 from orch_network import limits
-from orch_network.addresses import IPV6, family_of, parse_address
+from orch_network.addresses import IPV6, Family, family_of, parse_address
 from orch_network.counters import Counters
 from orch_network.datapath.direct_network import DirectNetwork, DirectNetworkContext, ParentInterfaces
 from orch_network.datapath.encryption import Encryption
@@ -52,7 +52,7 @@ from orch_network.host.node import HostNetwork, free_uplink, uplink_name
 from orch_network.host.publishing import PortPublisher
 from orch_network.kernel import netns, vxlan
 from orch_network.kernel.netlink import NetlinkSocket
-from orch_network.protocol import Network, Task
+from orch_network.protocol import Network, Task, TaskAddress
 from orch_network.proxy.config import ProxyConfigWriter
 from orch_network.server.cluster_subnets import ClusterSubnets
 from orch_network.server.flows import FlowFlusher
@@ -182,8 +182,15 @@ class NetworkController:
     def _update_network(self, router: Router, network: Network) -> bool:
         """Applies new overlay settings and added subnets. Returns False if an immutable setting differs."""
         current = router.network
-        mutable = {name: getattr(current, name) for name in ("vni", "underlay", "vxlan_port", "mtu", "extra_subnets")}
-        if replace(network, **mutable) != current:
+        with_old_settings = replace(
+            network,
+            vni=current.vni,
+            underlay=current.underlay,
+            vxlan_port=current.vxlan_port,
+            mtu=current.mtu,
+            extra_subnets=current.extra_subnets,
+        )
+        if with_old_settings != current:
             return False
         self._release_vni(network)
         self.store.save(KIND_NETWORK, network.id, StoredNetwork(network, router.uplink.index))
@@ -192,7 +199,7 @@ class NetworkController:
         self.flows.schedule()
         if network.extra_subnets != current.extra_subnets:
             for task_id in router.tasks:
-                if len(self.tasks[task_id].networks) > 1:
+                if len(self.tasks[task_id].networks) > 1:  # otherwise the default route covers the new subnets
                     update_routes(self.namespaces, self.paths.task(task_id), self.plan(self.tasks[task_id]))
         if network.mtu != current.mtu:
             self.node.repair_uplinks(self.routers.values())
@@ -205,20 +212,25 @@ class NetworkController:
 
         The managers reuse the VNI of a removed network, which stays on this node until its last task has stopped.
         """
+        if not network.vni:
+            return
         for other in self.routers.values():
-            if network.vni and other.network.vni == network.vni and other.network.id != network.id:
+            if other.network.vni == network.vni and other.network.id != network.id:
                 self._update_network(other, replace(other.network, vni=0, underlay=""))
 
     def desired_mtus(self, task: Task) -> dict[str, int]:
         """Returns the MTU of each of a task's links by name. Links on direct networks keep their MTU."""
-        routers = zip(
-            self.plan(task), (self.routers[attachment.network_id] for attachment in task.networks), strict=True
-        )
-        return {plan.name: router.network.mtu for plan, router in routers if router.network.direct is None}
+        mtus = {}
+        for interface, attachment in zip(self.plan(task), task.networks, strict=True):
+            network = self.routers[attachment.network_id].network
+            if network.direct is None:
+                mtus[interface.name] = network.mtu
+        return mtus
 
     def create_router(self, network: Network, uplink: Uplink) -> Router:
         """Returns an unopened router for a network."""
-        path, link_name = self.paths.router(network.id), uplink_name(self.paths.root, network.id)
+        path = self.paths.router(network.id)
+        link_name = uplink_name(self.paths.root, network.id)
         if network.direct is not None:
             context = DirectNetworkContext(self.parents, self.namespaces, self.paths.task)
             return DirectNetwork(network, uplink, path, link_name, context)
@@ -236,6 +248,7 @@ class NetworkController:
             self.node.create_vxlan(router, vxlan_netlink)
             repairs.append(("overlay-link", f"the VXLAN device of network {router.network.name} was missing"))
         self.node.overlay_filter.put_network(router)  # the old device is gone, and a new one is still down
+        # New links inherit the strict reverse-path filter that is meant for the links of tasks.
         with self.namespaces.inside(router.fd):
             for link_name in (limits.ROUTER_UPLINK, limits.OVERLAY_LINK):
                 name = f"ipv4/conf/{link_name}/rp_filter"
@@ -248,6 +261,7 @@ class NetworkController:
         desired = router.overlay.desired
         if desired is None or not router.network.encrypted:
             return None
+        # All encrypted networks share one WireGuard device.
         largest = max(other.network.mtu for other in (router, *self.routers.values()) if other.network.encrypted)
         mtu = largest + vxlan.overhead_bytes(family_of(desired.local))
         return self.encryption.vxlan_netlink(desired.local, router.network.wireguard_port, mtu)
@@ -392,24 +406,15 @@ class NetworkController:
     def plan(self, task: Task) -> list[InterfacePlan]:
         """Returns a task's interfaces. If the default network lacks a family, another one gets its default route."""
         routers = [self.routers[attachment.network_id] for attachment in task.networks]
+        # The default network comes first, and internal ones last.
         order = sorted(routers, key=lambda router: (router.network.id != task.default_network, router.network.internal))
-        defaults = {family: router for router in reversed(order) for family in router.families}
+        default_routers: dict[Family, Router] = {}
+        for router in order:
+            for family in router.families:
+                default_routers.setdefault(family, router)
         return [
-            InterfacePlan(
-                position,
-                tuple(
-                    InterfaceAddress(
-                        parse_address(text, "address"),
-                        state.subnet,
-                        is_default=defaults[state.family] is router,
-                        lan_gateway=router.lan_gateway(state),
-                        extra_subnets=state.extra_subnets,
-                    )
-                    for state in router.family_states
-                    if (text := state.family.pick(attachment.address, attachment.address6))
-                ),
-            )
-            for position, (attachment, router) in enumerate(zip(task.networks, routers, strict=True))
+            InterfacePlan(position, _interface_addresses(attachment, routers[position], default_routers))
+            for position, attachment in enumerate(task.networks)
         ]
 
     def serve_dns(self, task: Task, sockets: ResolverSockets) -> None:
@@ -426,6 +431,7 @@ class NetworkController:
         self.loop.soon(lambda: self._store_sockets(task.task_id))
 
     def _store_sockets(self, task_id: str) -> None:
+        """Gives the keeper a task's DNS sockets, so that queries queue while this process restarts."""
         sockets = self.resolver.sockets_of(task_id)
         if sockets is not None:
             self.keeper.put(f"dns-udp+{task_id}", [sockets.udp.fileno()])
@@ -444,7 +450,7 @@ class NetworkController:
             try:
                 self.routers[attachment.network_id].detach(task_id)
             except KernelError as error:
-                failure = error
+                failure = error  # the task is already forgotten, so a retry would release nothing
         self.resolver.stop(task_id)
         self.keeper.drop(f"dns-udp+{task_id}")
         self.keeper.drop(f"dns-tcp+{task_id}")
@@ -455,9 +461,28 @@ class NetworkController:
             raise failure
 
 
+def _interface_addresses(
+    attachment: TaskAddress, router: Router, default_routers: Mapping[Family, Router]
+) -> tuple[InterfaceAddress, ...]:
+    addresses = []
+    for state in router.family_states:
+        text = state.family.pick(attachment.address, attachment.address6)
+        if text:
+            address = InterfaceAddress(
+                parse_address(text, "address"),
+                state.subnet,
+                is_default=default_routers[state.family] is router,
+                lan_gateway=router.lan_gateway(state),
+                extra_subnets=state.extra_subnets,
+            )
+            addresses.append(address)
+    return tuple(addresses)
+
+
 def adopt_sockets(inherited_fds: dict[str, int], task_id: str) -> ResolverSockets | None:
     """Returns a task's DNS sockets from the descriptors that the keeper held, or None if either is missing."""
-    udp, tcp = inherited_fds.pop(f"dns-udp+{task_id}", None), inherited_fds.pop(f"dns-tcp+{task_id}", None)
+    udp = inherited_fds.pop(f"dns-udp+{task_id}", None)
+    tcp = inherited_fds.pop(f"dns-tcp+{task_id}", None)
     if udp is not None and tcp is not None:
         sockets = ResolverSockets(socket.socket(fileno=udp), socket.socket(fileno=tcp))
         sockets.udp.setblocking(False)  # noqa: FBT003 -- the standard library's signature

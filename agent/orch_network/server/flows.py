@@ -13,7 +13,8 @@ from orch_network.host.node import HostNetwork
 #: Changes are batched for this long. A scan takes milliseconds, because all namespaces share one conntrack table.
 _DELAY_S = 0.1
 #: How long to wait for a removed backend's reply to a datagram, and how often to check.
-_REPLY_GRACE_S, _RETRY_S = 0.1, 0.005
+_REPLY_GRACE_S = 0.1
+_RETRY_S = 0.005
 
 
 class FlowFlusher:

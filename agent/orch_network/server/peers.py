@@ -43,7 +43,9 @@ class Peers:
     def change(self, peers: Sequence[Peer], removed: Collection[str] | None) -> None:
         """Adds or replaces some peers, and removes those in ``removed``, or all others if that is None."""
         given = {peer.node: peer.key for peer in peers}
-        gone = {node for node in (self.keys if removed is None else removed) if node in self.keys and node not in given}
+        if removed is None:
+            removed = self.keys
+        gone = {node for node in removed if node in self.keys and node not in given}
         changed = {node: key for node, key in given.items() if self.keys.get(node) != key}
         for node in gone:
             self._store.remove(_KIND, node)
@@ -58,7 +60,7 @@ class Peers:
         removed = {parse_address(node, "node") for node in gone} & self.addresses
         self.addresses |= added
         self.addresses -= removed
-        # Each must learn of the change, even if the kernel refuses another's part.
+        # Each must learn of the change, even if the kernel refuses another's part. The last step runs first.
         with ExitStack() as steps:
             steps.callback(self._encryption.change_peers, _with_keys(changed), _with_keys(old))
             for router in self._routers.values():

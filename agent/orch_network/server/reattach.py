@@ -27,7 +27,8 @@ def reattach(controller: NetworkController, task: Task) -> None:
     old = controller.tasks.get(task.task_id)
     if old is None:
         raise InvalidRequest(f"task {task.task_id} is not attached")
-    controller.check_task(replace(task, networks=tuple(item for item in task.networks if item not in old.networks)))
+    added = tuple(attachment for attachment in task.networks if attachment not in old.networks)
+    controller.check_task(replace(task, networks=added))
     kept = [before for before, after in zip(old.networks, task.networks, strict=False) if before == after]
     plan = controller.plan(task)
     fd = netns.open_namespace(controller.paths.task(task.task_id))
@@ -49,6 +50,7 @@ def reattach(controller: NetworkController, task: Task) -> None:
         if attachment not in kept and router.supports_prelinking:
             router.activate_link(router.tasks[task.task_id].index)
     if sockets := controller.resolver.sockets_of(task.task_id):
+        # The task now sees other zones. `stop` closes the sockets, so copies keep them open.
         copies = ResolverSockets(sockets.udp.dup(), sockets.tcp.dup())
         controller.resolver.stop(task.task_id)
         controller.serve_dns(task, copies)

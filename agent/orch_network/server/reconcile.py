@@ -133,7 +133,8 @@ class PeriodicReconciler:
         self._controller.loop.after(limits.RECONCILE_EVERY_S, self._start_pass)
 
     def _start_pass(self) -> None:
-        self._remaining, self._spent_s = _steps(self._controller), 0.0
+        self._remaining = _steps(self._controller)
+        self._spent_s = 0.0
         self._controller.loop.soon(self._run_next_step)
 
     def _run_next_step(self) -> None:
@@ -156,9 +157,11 @@ def _steps(controller: NetworkController) -> Iterator[Step]:
         partial(_repair_mounts, controller),
         controller.node.repair_table,
         controller.node.guard_host_ports,
+        lambda: controller.node.repair_uplinks(controller.routers.values()),
+        controller.publisher.retry_reservations,
+        controller.parents.remove_stale,
+        controller.encryption.repair,
     ]
-    steps.append(lambda: controller.node.repair_uplinks(controller.routers.values()))
-    steps += [controller.publisher.retry_reservations, controller.parents.remove_stale, controller.encryption.repair]
     yield from steps
     for router in list(controller.routers.values()):
         yield from _router_steps(controller, router)
@@ -167,7 +170,8 @@ def _steps(controller: NetworkController) -> Iterator[Step]:
 
 def _router_steps(controller: NetworkController, router: Router) -> Iterator[Step]:
     """Compares a router's large tables in many short steps, so that they are repaired at once only if necessary."""
-    check, is_intact = router.check_tables(), None
+    check = router.check_tables()
+    is_intact: bool | None = None  # unknown until the comparison has ended
 
     def advance() -> Repairs:
         nonlocal is_intact
@@ -220,7 +224,7 @@ def _repair_mounts(controller: NetworkController) -> Repairs:
 def _repair_task(controller: NetworkController, task: Task) -> Repairs:
     repairs: Repairs = []
     if controller.tasks.get(task.task_id) is not task:
-        return repairs
+        return repairs  # it was detached or changed during the pass
     fd = _namespace_of(controller, task, repairs)
     _repair_sockets(controller, task, fd, repairs)
     entered = TaskNamespaceHandle(controller.namespaces, fd)
@@ -237,6 +241,7 @@ def _repair_task(controller: NetworkController, task: Task) -> Repairs:
         if missing:
             controller.enable_ipv6(plan, fd)
             entered.link.execute(configure_requests(plan))
+            # A new link always lacks its routes, which is not worth a second report.
             if not any(kind == "task-link" for kind, _ in repairs):
                 repairs += [("task-route", f"task {task.task_id}: {text}") for text in missing]
         repairs += [("task-mtu", text) for text in repair_mtus(entered.link, controller.desired_mtus(task))]

@@ -83,16 +83,22 @@ class RouteTargets:
         Returns:
             The address and port of each of ``targets``, or "" if its task is unknown.
         """
-        known, settings = self._entries.get(service_id, {}), (self._last_port, self._user_id)
+        known = self._entries.get(service_id, {})
+        saved_settings = _Settings(self._last_port, self._user_id)
         given = {target.key: target for target in targets}
-        gone = set(known if removed is None else (each.key for each in removed if each.key in known)).difference(given)
+        if removed is None:
+            gone = known.keys() - given.keys()
+        else:
+            gone = {target.key for target in removed if target.key in known}.difference(given)
         if not given and len(gone) == len(known):
             user_id = self._user_id  # without targets, HAProxy may not be running
-        if len(self._used_ports) - len(gone) + sum(key not in known for key in given) > limits.MAX_ROUTE_TARGETS:
+        new_count = sum(key not in known for key in given)
+        if len(self._used_ports) - len(gone) + new_count > limits.MAX_ROUTE_TARGETS:
             raise NetworkLimitExceeded(f"routes can reach at most {limits.MAX_ROUTE_TARGETS} ports of tasks")
         found = {key: self._entry(service_id, target, known.get(key)) for key, target in given.items()}
-        if (self._last_port, user_id) != settings:
-            self._store.save(_SETTINGS, "node", _Settings(self._last_port, user_id))
+        settings = _Settings(self._last_port, user_id)
+        if settings != saved_settings:
+            self._store.save(_SETTINGS, "node", settings)
             self._user_id = user_id
             self._node.allow_route_user(user_id)
         self._set(service_id, dict.fromkeys(gone) | found)
@@ -104,8 +110,11 @@ class RouteTargets:
             self._set(service_id, dict.fromkeys(self._entries[service_id]))
 
     def _entry(self, service_id: str, target: RouteTarget, known: _Entry | None) -> _Entry | None:
+        """Returns a target's entry, with a new port unless the known one still works."""
         router = self._routers.get(target.network_id)
-        if router is None or (known is not None and self._state(known) is not None):
+        if router is None:
+            return known  # a request need not locate a target that is already known
+        if known is not None and self._state(known) is not None:
             return known
         state = router.state_for(parse_address(target.address, "address"))
         if state is None:
@@ -118,8 +127,12 @@ class RouteTargets:
     def _state(self, entry: _Entry) -> FamilyState | None:
         """Returns the part of a router that serves an entry. Its network may have left the node since."""
         router = self._routers.get(entry.target.network_id)
-        state = router.state_for(parse_address(entry.target.address, "address")) if router else None
-        return state if state and format_address(state.route_address) == entry.address else None
+        if router is None:
+            return None
+        state = router.state_for(parse_address(entry.target.address, "address"))
+        if state is None or format_address(state.route_address) != entry.address:
+            return None
+        return state
 
     def _elements(self, entries: Sequence[_Entry]) -> dict[FamilyState, dict[bytes, bytes]]:
         elements: dict[FamilyState, dict[bytes, bytes]] = {}
@@ -130,11 +143,13 @@ class RouteTargets:
         return elements
 
     def _set(self, service_id: str, changes: Mapping[tuple[str, int], _Entry | None]) -> None:
+        """Stores and applies changed entries. None removes one."""
         known = self._entries.setdefault(service_id, {})
         before = [known[key] for key in changes if key in known]
         entries = [entry for entry in changes.values() if entry is not None]
         for key, entry in changes.items():
-            name = f"{service_id}+{key[0]}+{key[1]}"
+            task_id, port = key
+            name = f"{service_id}+{task_id}+{port}"
             if entry is None:
                 self._store.remove(_KIND, name)
                 known.pop(key, None)

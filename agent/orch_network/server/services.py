@@ -95,7 +95,9 @@ class Services:
         """
         router = self._router(network_id)
         current = router.services.get(patch.id)
-        if base and (current is None or current.version not in (base, patch.version)):
+        # The patch's own version means that it is being repeated.
+        is_applicable = current is not None and current.version in (base, patch.version)
+        if base and not is_applicable:
             raise Conflict(f"service {patch.name} is not in the state that the change applies to; send all of it")
         if current is None and len(router.services) >= limits.MAX_SERVICES_PER_NETWORK:
             raise NetworkLimitExceeded(
@@ -103,18 +105,23 @@ class Services:
             )
         _check(router, patch)
         service = patch
-        if current is not None and (kept or removed is not None):
-            removed = current.task_ids.difference(kept) if removed is None else removed
+        keeps_some_tasks = bool(kept) or removed is not None
+        if current is not None and keeps_some_tasks:
+            if removed is None:
+                removed = current.task_ids.difference(kept)
             service = current.patched(patch, removed)
+        # A task has a remote for each address family.
         if max(len(service.endpoints), len(service.starting), len(service.remotes) // 2) > limits.MAX_ENDPOINTS:
             raise NetworkLimitExceeded(f"service {patch.name} has reached its limit of {limits.MAX_ENDPOINTS} tasks")
-        for holder in {router.vip_owner(vip) or patch.id for vip in _vips(patch)} - {patch.id}:
+        holders = {router.vip_owner(vip) for vip in _vips(patch)}
+        for holder in filter(None, holders - {patch.id}):
             # The managers have reassigned the VIP, and the other service's change has not arrived yet.
             outdated = replace(router.services[holder], vip="", vip6="", version=0)
             self.put(network_id, outdated)
         key = f"{network_id}+{patch.id}"
         whole = _Stored(network_id, service)
-        if current is None or service is patch or not base:
+        is_amendment = keeps_some_tasks and bool(base)
+        if current is None or not is_amendment:
             self._store.save(_KIND, key, whole)
         else:
             change = _Stored(network_id, patch, tuple(removed or ()), base=current.version)
