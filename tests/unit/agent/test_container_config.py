@@ -132,3 +132,11 @@ def test_every_configuration_compiles() -> None:
     assert plan["rootfs"]["readonly"] is True
     assert ["net/core/somaxconn", "1024"] in plan["sysctls"]
     assert plan["process"]["cwd"] == "/srv"
+
+
+def test_a_plan_does_not_depend_on_the_order_of_maps() -> None:
+    """Protobuf orders them differently in each process, and a restarted agent must repeat exactly the same plan."""
+    settings = {f"net.{letter}": "1" for letter in "abcdefghijkl"}
+    config = container_config(task(sysctls=settings, oci_annotations=settings), IMAGE, ["x"], [], NODE)
+    assert list(config.annotations) == list(settings)
+    assert list(config.sysctls)[-len(settings) :] == list(settings)

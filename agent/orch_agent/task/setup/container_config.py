@@ -6,7 +6,7 @@ import os
 import posixpath
 import resource
 import stat
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -66,7 +66,7 @@ def container_config(
         cwd=posixpath.normpath(posixpath.join("/", spec.working_dir or image.working_dir or "")),
         terminal=[0, 0] if spec.tty else None,
         additional_gids=[int(group) for group in spec.groups if group.isdecimal()],
-        annotations=dict(spec.oci_annotations),
+        annotations=_in_fixed_order(spec.oci_annotations),
         hostname=task_hostname(task, node),
         domainname=spec.domainname,
         host_network=host_network,
@@ -202,7 +202,15 @@ def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
 
 def _sysctls(spec: specs.ContainerSpec, *, shares_network: bool) -> dict[str, str]:
     base = {} if shares_network else dict(DEFAULT_SYSCTLS)
-    return {**base, **spec.sysctls}
+    return base | _in_fixed_order(spec.sysctls)
+
+
+def _in_fixed_order(values: Mapping[str, str]) -> dict[str, str]:
+    """Sorts a protobuf map, whose order differs in each process.
+
+    A restarted agent repeats a pending start, which the supervisor refuses unless the plan has the same checksum.
+    """
+    return dict(sorted(values.items()))
 
 
 def _block_io_limits(limits: types.Limits) -> LimitsPlan:
