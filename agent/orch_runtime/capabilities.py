@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 _ORDER = (
     "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE NET_BIND_SERVICE "
     "NET_BROADCAST NET_ADMIN NET_RAW IPC_LOCK IPC_OWNER SYS_MODULE SYS_RAWIO SYS_CHROOT SYS_PTRACE SYS_PACCT SYS_ADMIN "
@@ -9,15 +11,13 @@ _ORDER = (
     "MAC_ADMIN SYSLOG WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE"
 )
 NUMBERS: dict[str, int] = {f"CAP_{name}": number for number, name in enumerate(_ORDER.split())}
-_last: list[int] = []
 
 
+@cache
 def last_capability() -> int:
     """Returns the highest capability number that this kernel supports."""
-    if not _last:
-        with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
-            _last.append(int(file.read()))
-    return _last[0]
+    with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
+        return int(file.read())
 
 
 def capability_mask(names: list[str]) -> int:

@@ -27,7 +27,10 @@ DEFAULT_CGROUP_PARENT = "/orch/runtime"
 
 
 def _signal(text: str) -> int:
-    return int(signal.Signals.__members__.get("SIG" + text.upper().removeprefix("SIG"), text))
+    name = "SIG" + text.upper().removeprefix("SIG")
+    if name in signal.Signals.__members__:
+        return int(signal.Signals[name])
+    return int(text)
 
 
 def _kill(client: RuntimeClient, arguments: argparse.Namespace) -> int:

@@ -97,7 +97,10 @@ def _replace_outdated_supervisor(root: str, deadline: float) -> None:
     if old is None or old["code"] == code_version():
         return
     os.kill(int(old["pid"]), signal.SIGTERM)
-    while (new := _version(root)) is None or new["pid"] == old["pid"]:
+    while True:
+        new = _version(root)
+        if new is not None and new["pid"] != old["pid"]:
+            return
         if time.monotonic() > deadline:
             raise RuntimeUnavailable(f"the runtime did not restart after the upgrade; see {log_location(root)}")
         time.sleep(0.005)

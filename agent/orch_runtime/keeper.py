@@ -36,7 +36,9 @@ JOURNAL_EMPTY_BYTES = 64 << 10
 JOURNAL_MAX_BYTES = 4 << 20
 JOURNAL_RESERVED_BYTES = 2 * JOURNAL_EMPTY_BYTES
 FULL_RETRY_S = 0.2
-BACKOFF_FIRST_S, BACKOFF_LAST_S, BACKOFF_RESET_S = 0.05, 5.0, 10.0
+BACKOFF_FIRST_S = 0.05
+BACKOFF_LAST_S = 5.0
+BACKOFF_RESET_S = 10.0
 # The processes that run on demand are proxies. Clients wait in their stored sockets until they are back.
 BACKOFF_LAST_ON_DEMAND_S = 2.0
 MAX_STORED = 16384
@@ -52,6 +54,7 @@ class ManagedProcess:
         self.pid = 0
         self.channel: socket.socket | None = None
         self.stored: dict[str, list[int]] = {}
+        #: The names of the stored entries that a new process has yet to receive. None marks the end.
         self.outbox: list[str | None] = []
         self.started_at = 0.0
         self.delay_s = 0.0
@@ -95,16 +98,8 @@ class Keeper:
     def run(self) -> None:
         """Runs until SIGTERM or a shutdown request."""
         while not self.stopping:
-            now = time.monotonic()
-            waits = [
-                managed.start_at - now for managed in self.managed_processes if managed.enabled and not managed.pid
-            ]
-            waits += [FULL_RETRY_S] if self.is_full else []
-            for managed in self.managed_processes:
-                if managed.enabled and not managed.pid and managed.start_at <= now:
-                    self._start(managed)
-                    waits.append(0.0)
-            for fd, events in self.poller.poll(max(min(waits), 0.0) if waits else -1):
+            wait_s = self._start_due_processes()
+            for fd, events in self.poller.poll(wait_s):
                 if fd == self.wakeup:
                     os.read(self.wakeup, 4096)
                     continue
@@ -113,6 +108,18 @@ class Keeper:
                         self._serve(managed, events)
             self._reap_children()
         self._stop_managed_processes()
+
+    def _start_due_processes(self) -> float:
+        """Starts the processes whose backoff has ended. Returns how many seconds the loop may sleep, or -1 for any."""
+        now = time.monotonic()
+        waits_s = [FULL_RETRY_S] if self.is_full else []
+        for managed in self.managed_processes:
+            if not managed.enabled or managed.pid:
+                continue
+            waits_s.append(max(managed.start_at - now, 0.0))
+            if managed.start_at <= now:
+                self._start(managed)
+        return min(waits_s, default=-1)
 
     def _start(self, managed: ManagedProcess) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -124,7 +131,9 @@ class Keeper:
                 os._exit(127)
         theirs.close()
         ours.setblocking(False)
-        managed.pid, managed.channel, managed.started_at = pid, ours, time.monotonic()
+        managed.pid = pid
+        managed.channel = ours
+        managed.started_at = time.monotonic()
         # Send stored descriptors as the socket becomes writable, because they may not all fit in its buffer.
         managed.outbox = [*managed.stored, None]
         self.poller.register(ours.fileno(), select.EPOLLIN | select.EPOLLOUT)
@@ -134,7 +143,7 @@ class Keeper:
         for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGPIPE):
             signal.signal(number, signal.SIG_DFL)
         os.dup2(channel, fdstore.CHANNEL_FD, inheritable=True)
-        if channel == fdstore.CHANNEL_FD:
+        if channel == fdstore.CHANNEL_FD:  # dup2 does nothing then, so close-on-exec is still set
             os.set_inheritable(channel, True)
         process.close_range(fdstore.CHANNEL_FD + 1)
         environment = {**os.environ, fdstore.CHANNEL_VARIABLE: str(fdstore.CHANNEL_FD)}
@@ -188,8 +197,10 @@ class Keeper:
             managed.channel = None
 
     def _handle_message(self, managed: ManagedProcess, message: dict[str, object], descriptors: list[int]) -> None:
-        operation, name = message.get("op"), str(message.get("name", ""))
-        if operation == "put" and descriptors and (name in managed.stored or len(managed.stored) < MAX_STORED):
+        operation = message.get("op")
+        name = str(message.get("name", ""))
+        has_room = name in managed.stored or len(managed.stored) < MAX_STORED
+        if operation == "put" and descriptors and has_room:
             for fd in managed.stored.pop(name, []):
                 os.close(fd)
             managed.stored[name] = descriptors
@@ -201,9 +212,12 @@ class Keeper:
             for fd in managed.stored.pop(name, []):
                 os.close(fd)
         elif operation in ("enable", "disable", "close"):
-            for other in (each for each in self.managed_processes if each.name == name):
+            for other in self.managed_processes:
+                if other.name != name:
+                    continue
                 # A disabled process is not killed. It exits by itself when it has finished its work.
-                other.enabled, other.is_closed = operation == "enable", operation == "close"
+                other.enabled = operation == "enable"
+                other.is_closed = operation == "close"
                 other.close_sockets_if_closed()
         elif managed.name == SUPERVISOR and operation == "consumed":
             size = os.fstat(self.journal).st_size
@@ -218,7 +232,8 @@ class Keeper:
             exited = os.waitid(os.P_PID, managed.pid, os.WEXITED | os.WNOHANG) if managed.pid else None
             if exited is not None:
                 self._on_managed_exit(managed, exited.si_status)
-        was_full, self.is_full = self.is_full, False
+        was_full = self.is_full
+        self.is_full = False
         journaled = False
         while True:
             try:
@@ -251,7 +266,9 @@ class Keeper:
 
     def _wake_supervisor(self) -> None:
         for managed in self.managed_processes:
-            if managed.name == SUPERVISOR and managed.channel is not None and not managed.outbox:
+            if managed.name != SUPERVISOR or managed.channel is None:
+                continue
+            if not managed.outbox:  # otherwise it is still starting, and reads the journal afterwards
                 try:
                     fdstore.send(managed.channel, {"op": "exits"}, flags=socket.MSG_DONTWAIT)
                 except OSError:
@@ -262,7 +279,9 @@ class Keeper:
     def _trim_journal(self) -> None:
         if os.fstat(self.journal).st_size > JOURNAL_MAX_BYTES:
             with open(self.journal_path, "rb") as file:
-                self._rotate_journal(file.read()[JOURNAL_MAX_BYTES // 2 :].partition(b"\n")[2])
+                newer_half = file.read()[JOURNAL_MAX_BYTES // 2 :]
+            _, _, whole_lines = newer_half.partition(b"\n")
+            self._rotate_journal(whole_lines)
             log(ERROR, "exit_journal.truncated", effect="exit codes may be lost")
 
     def _rotate_journal(self, content: bytes) -> None:
@@ -384,7 +403,8 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedP
             name, _, argv = value.partition("=")
             extra.append(ManagedProcess(name, [str(word) for word in json.loads(argv)], enabled=option == "--managed"))
         elif option in ("--root", "--cgroup-parent", "--pool"):
-            root = value if option == "--root" else root
+            if option == "--root":
+                root = value
             supervisor += [option, value]
         else:
             raise SystemExit(f"keeper: unknown option {option}")

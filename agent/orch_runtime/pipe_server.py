@@ -56,7 +56,10 @@ def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
     """Removes `consumed` bytes from a pipe. Returns a copy of the next chunk, and the number of bytes in the pipe."""
     try:
         # In packet mode (O_DIRECT), read(2) would also discard the rest of the last packet.
-        while consumed and (count := os.splice(pipe, _null(), consumed, flags=os.SPLICE_F_NONBLOCK)):
+        while consumed:
+            count = os.splice(pipe, _null(), consumed, flags=os.SPLICE_F_NONBLOCK)
+            if not count:
+                break
             consumed -= count
     except BlockingIOError:
         pass  # The container can read its own output, so the bytes may be gone already.
@@ -67,7 +70,8 @@ def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
         reader, writer = _scratch.pop()
     except IndexError:
         reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-    data, is_empty = b"", False
+    data = b""
+    is_empty = False
     try:
         copied = process.tee(pipe, writer, CHUNK_BYTES)
         while len(data) < copied:  # a read ends with each packet
@@ -76,7 +80,7 @@ def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
     except KernelError as error:
         raise OSError(error.number, str(error)) from error
     finally:
-        if _scratch or not is_empty:
+        if _scratch or not is_empty:  # only one spare pipe is kept
             os.close(reader)
             os.close(writer)
         else:
@@ -189,9 +193,9 @@ def serve(control_fd: int) -> None:
         try:
             while True:
                 _answer(channel, pipe)
-        except TimeoutError:
+        except TimeoutError:  # The pipe is idle. Its next request starts a new thread.
             poller.modify(channel, _ONCE)
-        except (OSError, EOFError):
+        except (OSError, EOFError):  # The client has closed the channel.
             os.close(pipe)
             poller.unregister(channel)
             del held[channel.fileno()]

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
-from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
@@ -53,7 +52,8 @@ class CdiSpecifications:
         """Polls until cancelled. Directories and device nodes may appear at any time, which inotify would miss."""
         while True:
             await asyncio.sleep(until_tick_s(defaults.NODE_CHECK_INTERVAL_MS / 1000))
-            if (found := await asyncio.to_thread(self.read)) != self.catalogue:
+            found = await asyncio.to_thread(self.read)
+            if found != self.catalogue:
                 self._replace(found)
                 on_change()
 
@@ -69,8 +69,10 @@ class CdiSpecifications:
         for directory in self._directories:
             try:
                 paths = sorted(path for path in directory.iterdir() if path.suffix in (".json", ".yaml"))
+            except FileNotFoundError:
+                continue
             except OSError as error:
-                problems += [] if isinstance(error, FileNotFoundError) else [f"{directory}: {error.strerror}"]
+                problems.append(f"{directory}: {error.strerror}")
                 continue
             for path in paths:
                 found = _read_file(path)
@@ -78,11 +80,13 @@ class CdiSpecifications:
                     problems.append(f"{path}: {found}")
                 else:
                     edits |= found
-        nodes, exists = {}, cache(os.path.exists)
+        nodes = {}
+        exists = cache(os.path.exists)  # all devices of a specification share its common files
         for name, (common, own) in edits.items():
             kind = name.partition("=")[0]
-            if missing := next(filterfalse(exists, _host_files(common) + _host_files(own)), None):
-                problems.append(f"{kind}: {missing} does not exist; generate the specification again")
+            missing = [file for file in _host_files(common) + _host_files(own) if not exists(file)]
+            if missing:
+                problems.append(f"{kind}: {missing[0]} does not exist; generate the specification again")
                 continue
             try:
                 nodes[name] = _numbers(own) - _numbers(common)
@@ -98,7 +102,9 @@ class CdiSpecifications:
 def _read_file(path: Path) -> dict[str, DeviceEdits] | str:
     """Returns the devices of a file, or why it is ignored."""
     try:
-        return _distrust(path) or _parse_file(path.read_bytes(), is_json=path.suffix == ".json")
+        if reason := _distrust(path):
+            return reason
+        return _parse_file(path.read_bytes(), is_json=path.suffix == ".json")
     except OSError as error:
         return str(error.strerror)
 
@@ -120,7 +126,8 @@ def _distrust(path: Path) -> str:
         status = each.lstat()
         # Nobody can replace root's entries in a sticky directory, but anybody can add links to the one that is read.
         is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX and each.resolve() != directory
-        if status.st_uid != 0 or (status.st_mode & 0o022 and not is_sticky and not stat.S_ISLNK(status.st_mode)):
+        others_may_write = status.st_mode & 0o022 and not is_sticky and not stat.S_ISLNK(status.st_mode)
+        if status.st_uid != 0 or others_may_write:
             return f"only root may own and write {each}; run `chown -h root {each}` and `chmod go-w {each}`"
     return ""
 
@@ -153,7 +160,7 @@ def identify(nodes: Mapping[str, frozenset[str]]) -> list[Device]:
     distinct = set(filter(None, nodes.values()))
     singles = {each for each in distinct if not any(other < each for other in distinct)}
     shared = {node for node, count in Counter(node for each in singles for node in each).items() if count > 1}
-    hardware = {name: own - shared or {name} for name, own in nodes.items()}
+    hardware = {name: (own - shared) or {name} for name, own in nodes.items()}
     devices = []
     for name, own in nodes.items():
         kind, _, short = name.partition("=")

@@ -17,9 +17,15 @@ _ACCESS = {"m": 1, "r": 2, "w": 4}
 _KINDS = {"b": 1, "c": 2}
 _ALL = 7
 _ANY = -1
-_LOAD_WORD, _AND, _SHIFT_RIGHT, _MOVE, _COPY, _NOT_EQUAL, _NOT_EQUAL_REGISTER, _EXIT = (
-    0x61, 0x54, 0x74, 0xB4, 0xBC, 0x56, 0x5E, 0x95,
-)  # fmt: skip
+# Opcodes. The last three are conditional jumps.
+_LOAD_WORD = 0x61
+_AND = 0x54
+_SHIFT_RIGHT = 0x74
+_MOVE = 0xB4
+_COPY = 0xBC
+_EXIT = 0x95
+_NOT_EQUAL = 0x56
+_NOT_EQUAL_REGISTER = 0x5E
 _EQUAL = 0x16
 # Registers: 0 result, 1 context, 2 device type, 3 requested access, 4 major, 5 minor, 6 scratch.
 _RESULT, _CONTEXT, _KIND, _REQUESTED, _MAJOR, _MINOR, _SCRATCH = range(7)
@@ -40,7 +46,8 @@ def reduce_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int],
     for rule in rules:
         verb, kind, numbers, letters = rule.split(" ")
         if kind == "a":
-            allowed, exceptions = verb == "allow", {}
+            allowed = verb == "allow"
+            exceptions = {}
             continue
         major, minor = (_ANY if number == "*" else int(number) for number in numbers.split(":"))
         access = sum(_ACCESS[letter] for letter in set(letters))
@@ -57,20 +64,21 @@ def reduce_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int],
 def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> bytes:
     """Returns instructions that decide an access if it matches this exception, and otherwise fall through."""
     kind, major, minor = key
+    # Each step is (opcode, target register, source register, constant). A jump means that the access does not match.
     steps: list[tuple[int, int, int, int]] = [(_NOT_EQUAL, _KIND, 0, _KINDS[kind])]
     if access != _ALL:
         steps += [(_COPY, _SCRATCH, _REQUESTED, 0), (_AND, _SCRATCH, 0, access)]
         # An allow rule must cover all requested access bits. A deny rule applies if it covers any.
         steps.append((_EQUAL, _SCRATCH, 0, 0) if allowed else (_NOT_EQUAL_REGISTER, _SCRATCH, _REQUESTED, 0))
-    steps += [
-        (_NOT_EQUAL, register, 0, number) for register, number in ((_MAJOR, major), (_MINOR, minor)) if number != _ANY
-    ]
-    jumps = (_NOT_EQUAL, _EQUAL, _NOT_EQUAL_REGISTER)
-    length = len(steps) + 2
-    program = b"".join(
-        _instruction(code, target, source, length - position - 1 if code in jumps else 0, value)
-        for position, (code, target, source, value) in enumerate(steps)
-    )
+    for register, number in ((_MAJOR, major), (_MINOR, minor)):
+        if number != _ANY:
+            steps.append((_NOT_EQUAL, register, 0, number))
+    length = len(steps) + 2  # with the verdict and the exit
+    program = b""
+    for position, (code, target, source, value) in enumerate(steps):
+        is_jump = code in (_NOT_EQUAL, _EQUAL, _NOT_EQUAL_REGISTER)
+        to_next_exception = length - position - 1
+        program += _instruction(code, target, source, to_next_exception if is_jump else 0, value)
     return program + _instruction(_MOVE, _RESULT, value=int(not allowed)) + _instruction(_EXIT, 0)
 
 

@@ -74,15 +74,27 @@ def remove_tree(path: str) -> bool:
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise KernelError("rmdir", error.errno or 0, path) from error
-        done = True
-        for name in list_cgroups(path):
-            done = remove_tree(f"{path}/{name}") and done
-        if not done:
+        removed = [remove_tree(f"{path}/{name}") for name in list_cgroups(path)]
+        if not all(removed):
             return False
         try:
             os.rmdir(path)
         except OSError as again:
             return again.errno == errno.ENOENT
+    return True
+
+
+def remove_with_ancestors(path: str, mount: str) -> bool:
+    """Removes a cgroup and its empty ancestors below `mount`. Returns False if the cgroup itself remains."""
+    directory = path
+    while directory != mount:
+        try:
+            os.rmdir(directory)
+        except FileNotFoundError:
+            pass
+        except OSError:
+            return directory != path
+        directory = os.path.dirname(directory)
     return True
 
 

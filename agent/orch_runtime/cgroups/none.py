@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 
 from orch_kernel import KernelError
 from orch_kernel.descriptors import pidfd_open, pidfd_send_signal
@@ -36,19 +37,19 @@ class NoCgroups(CgroupBackend):
 
     def __init__(self) -> None:
         # (PID, pidfd) by name, or (0, -1) if there is no process yet.
-        self._first: dict[str, tuple[int, int]] = {}
+        self._init_processes: dict[str, tuple[int, int]] = {}
 
     def create(self, name: str) -> None:
         """Registers the name."""
-        self._first.setdefault(name, (0, -1))
+        self._init_processes.setdefault(name, (0, -1))
 
     def adopt(self, name: str, pid: int) -> None:
         """Records the container's init process, which may already have exited."""
         self.remove(name)
         try:
-            self._first[name] = (pid, pidfd_open(pid))
+            self._init_processes[name] = (pid, pidfd_open(pid))
         except ProcessLookupError:
-            self._first[name] = (0, -1)
+            self._init_processes[name] = (0, -1)
 
     def open_for_clone(self, name: str) -> int:  # noqa: ARG002
         """Returns -1, because there is no cgroup."""
@@ -73,18 +74,18 @@ class NoCgroups(CgroupBackend):
 
     def processes(self, name: str) -> list[int]:
         """Returns the PIDs in the container's PID namespace."""
-        first, _ = self._first.get(name, (0, -1))
-        namespace = _pid_namespace(first) if first else 0
+        init_pid, _ = self._init_processes.get(name, (0, -1))
+        namespace = _pid_namespace(init_pid) if init_pid else 0
         if not namespace:
             return []
         return [int(pid) for pid in os.listdir("/proc") if pid.isdigit() and _pid_namespace(int(pid)) == namespace]
 
     def kill(self, name: str) -> None:
         """Kills the init process, which makes the kernel kill the others."""
-        _, pidfd = self._first.get(name, (0, -1))
+        _, pidfd = self._init_processes.get(name, (0, -1))
         if pidfd >= 0:
             try:
-                pidfd_send_signal(pidfd, 9)
+                pidfd_send_signal(pidfd, signal.SIGKILL)
             except ProcessLookupError:
                 return
 
@@ -125,14 +126,14 @@ class NoCgroups(CgroupBackend):
 
     def remove(self, name: str) -> bool:
         """Unregisters the name."""
-        _, pidfd = self._first.pop(name, (0, -1))
+        _, pidfd = self._init_processes.pop(name, (0, -1))
         if pidfd >= 0:
             os.close(pidfd)
         return True
 
     def names(self, below: str = "") -> list[str]:  # noqa: ARG002
         """Returns the registered names. After a restart, these are the adopted containers."""
-        return list(self._first)
+        return list(self._init_processes)
 
     def remove_parent(self) -> bool:
         """Returns True, because there is no parent to remove."""

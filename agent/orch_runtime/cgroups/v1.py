@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 
 from orch_kernel import KernelError
 from orch_runtime.cgroups.interface import (
@@ -14,6 +15,7 @@ from orch_runtime.cgroups.interface import (
     read_number,
     read_table,
     remove_tree,
+    remove_with_ancestors,
     swap_warnings,
     write_file,
 )
@@ -44,10 +46,11 @@ class CgroupV1(CgroupBackend):
         self._roots = {name: mounts[name] + parent for name in _CONTROLLERS if name in mounts}
         self.enforces_device_rules = "devices" in self._roots
         self._directories = list(dict.fromkeys(self._roots.values()))
-        self._mounts = {
-            os.path.basename(mounts[name]): ",".join(other for other in self._roots if mounts[other] == mounts[name])
-            for name in self._roots
-        }
+        self._mounts: dict[str, str] = {}
+        for name in self._roots:
+            # Controllers that share a hierarchy, such as cpu and cpuacct, can only be mounted together.
+            together = [other for other in self._roots if mounts[other] == mounts[name]]
+            self._mounts[os.path.basename(mounts[name])] = ",".join(together)
         # The cpuset hierarchy is used only for pinned containers, because a cpuset must be populated
         # before a process can join it.
         self._cpuset = mounts["cpuset"] + parent if "cpuset" in mounts else ""
@@ -99,25 +102,13 @@ class CgroupV1(CgroupBackend):
                 warnings.append("memory limit not set: the memory controller is not mounted")
             return
         if "memory_bytes" in limits:
-            steps = [("memory.limit_in_bytes", limits["memory_bytes"])]
-            if "memory_swap_bytes" in limits:
-                if os.path.exists(f"{directory}/memory.memsw.limit_in_bytes"):
-                    steps.append(("memory.memsw.limit_in_bytes", limits["memory_swap_bytes"]))
-                else:
+            has_swap_limit = "memory_swap_bytes" in limits
+            if has_swap_limit and os.path.exists(f"{directory}/memory.memsw.limit_in_bytes"):
+                _set_memory_and_swap(directory, limits["memory_bytes"], limits["memory_swap_bytes"])
+            else:
+                write_file(f"{directory}/memory.limit_in_bytes", str(limits["memory_bytes"]))
+                if has_swap_limit:
                     warnings += swap_warnings(limits)
-            # The memory limit must never exceed the memory-plus-swap limit, so raise the latter first.
-            if len(steps) == 2 and (
-                steps[1][1] < 0 or 0 < read_number(f"{directory}/memory.memsw.limit_in_bytes") < steps[0][1]
-            ):
-                steps.reverse()
-            before = read_number(f"{directory}/{steps[0][0]}")
-            write_file(f"{directory}/{steps[0][0]}", str(steps[0][1]))
-            for file, value in steps[1:]:
-                try:
-                    write_file(f"{directory}/{file}", str(value))
-                except KernelError:
-                    write_file(f"{directory}/{steps[0][0]}", str(before))
-                    raise
         if "memory_reservation_bytes" in limits:
             write_file(f"{directory}/memory.soft_limit_in_bytes", str(limits["memory_reservation_bytes"]))
 
@@ -148,14 +139,17 @@ class CgroupV1(CgroupBackend):
         if "cpus" in limits or "memory_nodes" in limits:
             self._set_cpuset(name, limits)
         blkio = self._path("blkio", name)
-        if limits.get("block_weight") or limits.get("block_devices") or (blkio and "block_devices" in limits):
+        sets_block_io = limits.get("block_weight") or limits.get("block_devices")
+        clears_block_io = blkio and "block_devices" in limits
+        if sets_block_io or clears_block_io:
             _set_block_io(blkio, limits, warnings)
         return warnings
 
     def _set_cpuset(self, name: str, limits: LimitsPlan) -> None:
         requested = {"cpuset.cpus": limits.get("cpus"), "cpuset.mems": limits.get("memory_nodes")}
         directory = f"{self._cpuset}/{name}"
-        if not any(requested.values()) and not (self._cpuset and os.path.exists(directory)):
+        is_pinned = self._cpuset and os.path.exists(directory)
+        if not any(requested.values()) and not is_pinned:
             return
         if not self._cpuset:
             raise KernelError("set cpuset", errno.ENOTSUP, "the cpuset controller is not mounted")
@@ -184,7 +178,7 @@ class CgroupV1(CgroupBackend):
             self.freeze(name, frozen=True)
         for pid in self.processes(name):
             try:
-                os.kill(pid, 9)
+                os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
                 continue
         if freezer:
@@ -269,16 +263,21 @@ class CgroupV1(CgroupBackend):
     def memory_in_use(self, name: str) -> int:
         """Reads memory.usage_in_bytes and memory.stat."""
         directory = self._path("memory", name)
-        table = read_table(f"{directory}/memory.stat") if directory else {}
+        if not directory:
+            return 0
+        table = read_table(f"{directory}/memory.stat")
         files = table.get("total_active_file", 0) + table.get("total_inactive_file", 0)
-        return max(read_number(f"{directory}/memory.usage_in_bytes") - files, 0) if directory else 0
+        return max(read_number(f"{directory}/memory.usage_in_bytes") - files, 0)
 
     def remove(self, name: str) -> bool:
         """Removes the cgroup from every hierarchy."""
-        done = True
-        for directory in dict.fromkeys([*self._directories, *filter(None, [self._cpuset])]):
-            done = remove_tree(f"{directory}/{name}") and done
-        return done
+        removed = [remove_tree(f"{directory}/{name}") for directory in self._directories_with_cpuset()]
+        return all(removed)
+
+    def _directories_with_cpuset(self) -> list[str]:
+        if self._cpuset and self._cpuset not in self._directories:
+            return [*self._directories, self._cpuset]
+        return self._directories
 
     def names(self, below: str = "") -> list[str]:
         """Returns names found in any hierarchy."""
@@ -286,27 +285,39 @@ class CgroupV1(CgroupBackend):
 
     def remove_parent(self) -> bool:
         """Removes the parent cgroup and any empty ancestors."""
-        done = True
-        for directory in dict.fromkeys([*self._directories, *filter(None, [self._cpuset])]):
-            root = directory.removesuffix(self._parent)
-            while directory != root:
-                try:
-                    os.rmdir(directory)
-                except FileNotFoundError:
-                    pass
-                except OSError:
-                    done = done and directory != root + self._parent
-                    break
-                directory = os.path.dirname(directory)  # noqa: PLW2901
-        return done
+        removed = [
+            remove_with_ancestors(directory, directory.removesuffix(self._parent))
+            for directory in self._directories_with_cpuset()
+        ]
+        return all(removed)
+
+
+def _set_memory_and_swap(directory: str, memory_bytes: int, total_bytes: int) -> None:
+    """Sets the memory limit and the memory-plus-swap limit, or neither."""
+    memory_file = f"{directory}/memory.limit_in_bytes"
+    total_file = f"{directory}/memory.memsw.limit_in_bytes"
+    values = {memory_file: memory_bytes, total_file: total_bytes}
+    first, second = memory_file, total_file
+    # The memory limit must never exceed the memory-plus-swap limit, so raise the latter first.
+    if total_bytes < 0 or 0 < read_number(total_file) < memory_bytes:
+        first, second = total_file, memory_file
+    before = read_number(first)
+    write_file(first, str(values[first]))
+    try:
+        write_file(second, str(values[second]))
+    except KernelError:
+        write_file(first, str(before))
+        raise
+
+
+def _is_filled(cpuset: str) -> bool:
+    return all(read_file(f"{cpuset}/{file}").strip() for file in ("cpuset.cpus", "cpuset.mems"))
 
 
 def _fill_cpuset(directory: str, mount: str) -> None:
     """Populates an empty cpuset, and any empty ancestors, with the CPUs and memory nodes of its parent."""
     missing = []
-    while directory != mount and not (
-        read_file(f"{directory}/cpuset.cpus").strip() and read_file(f"{directory}/cpuset.mems").strip()
-    ):
+    while directory != mount and not _is_filled(directory):
         missing.append(directory)
         directory = os.path.dirname(directory)
     for path in reversed(missing):

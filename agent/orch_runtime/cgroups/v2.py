@@ -16,6 +16,7 @@ from orch_runtime.cgroups.interface import (
     read_number,
     read_table,
     remove_tree,
+    remove_with_ancestors,
     swap_warnings,
     write_file,
 )
@@ -107,10 +108,11 @@ class CgroupV2(CgroupBackend):
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
         """Applies the given limits and returns warnings for controllers that are not delegated."""
         directory = f"{self._directory}/{name}"
-        writes: list[tuple[str, str, str]] = []
+        writes: list[tuple[str, str, str]] = []  # controller, file, value
         if "memory_bytes" in limits:
             writes.append(("memory", "memory.max", _or_max(limits["memory_bytes"])))
         if "memory_swap_bytes" in limits and "memory_bytes" in limits:
+            # The plan counts memory plus swap, as cgroup v1 does. This file counts only swap.
             swap = limits["memory_swap_bytes"]
             writes.append(("memory", "memory.swap.max", _or_max(swap if swap < 0 else swap - limits["memory_bytes"])))
         if "memory_reservation_bytes" in limits:
@@ -122,13 +124,9 @@ class CgroupV2(CgroupBackend):
             writes.append(("cpu", "cpu.max", f"{quota} {limits.get('cpu_period_us', 100_000)}"))
         if "pids_max" in limits:
             writes.append(("pids", "pids.max", _or_max(limits["pids_max"] or -1)))
-        # A populated cgroup rejects an empty set, so use the parent's set to mean "unrestricted".
-        writes += [
-            ("cpuset", file, requested or read_file(f"{os.path.dirname(directory)}/{file}.effective").strip())
-            for file, requested in (("cpuset.cpus", limits.get("cpus")), ("cpuset.mems", limits.get("memory_nodes")))
-            if requested or (requested is not None and os.path.exists(f"{directory}/{file}"))
-        ]
-        if limits.get("block_weight") or ("block_weight" in limits and os.path.exists(f"{directory}/io.weight")):
+        writes += self._cpuset_writes(directory, limits)
+        resets_weight = limits.get("block_weight") == 0 and os.path.exists(f"{directory}/io.weight")
+        if limits.get("block_weight") or resets_weight:
             writes.append(("io", "io.weight", f"default {io_weight(limits['block_weight'])}"))
         if "block_devices" in limits:
             writes += self._block_writes(directory, limits["block_devices"])
@@ -142,6 +140,17 @@ class CgroupV2(CgroupBackend):
                 warnings.append(f"{file} not set: the {controller} controller is not delegated to {self._parent}")
         warnings += self._set_devices(directory, limits.get("devices", []))
         return warnings
+
+    def _cpuset_writes(self, directory: str, limits: LimitsPlan) -> list[tuple[str, str, str]]:
+        writes = []
+        for file, requested in (("cpuset.cpus", limits.get("cpus")), ("cpuset.mems", limits.get("memory_nodes"))):
+            if requested:
+                writes.append(("cpuset", file, requested))
+            elif requested is not None and os.path.exists(f"{directory}/{file}"):
+                # A populated cgroup rejects an empty set, so use the parent's set to mean "unrestricted".
+                inherited = read_file(f"{os.path.dirname(directory)}/{file}.effective").strip()
+                writes.append(("cpuset", file, inherited))
+        return writes
 
     def _block_writes(self, directory: str, requested: list[list[str | int]]) -> list[tuple[str, str, str]]:
         """Returns the writes that clear the current per-device limits and then set the requested ones."""
@@ -258,13 +267,4 @@ class CgroupV2(CgroupBackend):
 
     def remove_parent(self) -> bool:
         """Removes the parent cgroup and any empty ancestors."""
-        directory = self._directory
-        while directory != self._mount:
-            try:
-                os.rmdir(directory)
-            except FileNotFoundError:
-                pass
-            except OSError:
-                return directory != self._directory
-            directory = os.path.dirname(directory)
-        return True
+        return remove_with_ancestors(self._directory, self._mount)

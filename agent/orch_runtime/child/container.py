@@ -31,14 +31,18 @@ from orch_runtime.child.steps import (
     set_oom_score,
     set_sysctls,
 )
-from orch_runtime.errors import SetupFailed
+from orch_runtime.errors import CANNOT_EXECUTE, SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import Plan, StagePlan
 
 MAX_PLAN_BYTES = 2 << 20
-PREPARED, READY, EXECUTING, FAILED, START = b"P", b"R", b"X", b"E", b"S"
+PREPARED = b"P"
+READY = b"R"
+EXECUTING = b"X"
+FAILED = b"E"
+START = b"S"
 START_ERROR_FILE = "start-error"
 
 
@@ -80,7 +84,8 @@ class PreparedChild:
         """Returns the state directory, or -1. The process must not execute a program afterwards."""
         if self._hidden is None:
             return self.directory_fd
-        return next(iter(socket.recv_fds(self._hidden, 1, 1)[1]), -1)
+        _, descriptors, _, _ = socket.recv_fds(self._hidden, 1, 1)
+        return descriptors[0] if descriptors else -1
 
 
 def run_container_child(
@@ -95,7 +100,7 @@ def run_container_child(
     own_cgroup: bool,
 ) -> None:
     """Prepares the child, waits for a plan and executes the container's program. Never returns."""
-    exit_code = 126
+    exit_code = CANNOT_EXECUTE
     channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET, 0, channel_fd)
     prepared = PreparedChild(channel, host_mounts_fd, base, has_netns=has_netns)
     try:
@@ -127,7 +132,8 @@ def _report(prepared: PreparedChild, exit_code: int, message: str) -> None:
         prepared.channel.send(FAILED + document)
     except OSError:
         # The supervisor has died. Leave the report next to the state file for its successor.
-        if (directory_fd := prepared.state_directory()) >= 0:
+        directory_fd = prepared.state_directory()
+        if directory_fd >= 0:
             try:
                 fd = os.open(START_ERROR_FILE, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600, dir_fd=directory_fd)
                 os.write(fd, document)
@@ -193,7 +199,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     if plan["oom_score_adj"]:
         set_oom_score(plan["oom_score_adj"], warnings)
     _enter_network(prepared, plan, netns_fd)  # before mounting sysfs, which is tied to the network namespace
-    if "hooks" not in plan:
+    if "hooks" not in plan:  # otherwise `run_hooks` requests it, so that it does not confine them
         apparmor.request_profile(process.get("apparmor"))
     _enter_root(prepared, plan, userns_fd, idmap_fd)
     uid, gid, groups, home = identity.resolve_user(process["user"])
@@ -213,7 +219,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     channel = prepared.channel
     _await_start(channel, directory_fd, warnings, master)
     prepared.hide_host_directories()
-    if not plan["init"]:
+    if not plan["init"]:  # otherwise `run_init` gives the program its session
         os.setsid()
     userns.enter(userns_fd, process.get("userns"), groups)
     identity.confine(process, uid, gid, groups, last_capability())
@@ -261,8 +267,9 @@ def _await_start(channel: socket.socket, directory_fd: int, warnings: list[str],
             return
     except OSError:
         pass
+    # The supervisor has died, perhaps between committing the container and telling this process.
     if not committed_as_running(directory_fd):
-        os._exit(126)
+        os._exit(CANNOT_EXECUTE)
 
 
 def committed_as_running(directory_fd: int) -> bool:

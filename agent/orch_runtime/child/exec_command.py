@@ -6,18 +6,20 @@ import errno
 import json
 import os
 import select
+import signal
 
 from orch_kernel import KernelError
 from orch_kernel import process as kernel
 from orch_runtime.capabilities import last_capability
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
 from orch_runtime.child.steps import join_cgroups, set_oom_score
-from orch_runtime.errors import SHORTAGES, SetupFailed
+from orch_runtime.errors import CANNOT_EXECUTE, SHORTAGES, SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import ProcessPlan
 
+_KILLED = 128 + signal.SIGKILL
 _NAMESPACES = (
     kernel.CLONE_NEWNS | kernel.CLONE_NEWUTS | kernel.CLONE_NEWIPC | kernel.CLONE_NEWNET | kernel.CLONE_NEWCGROUP
 )
@@ -46,7 +48,7 @@ def run_exec_child(
     until the supervisor has recorded the command. With `reap`, this process becomes a reaper and runs the command as
     its child.
     """
-    exit_code = 126
+    exit_code = CANNOT_EXECUTE
     shortages = SHORTAGES
     try:
         standard = [stdin, stdout, stderr]
@@ -77,7 +79,7 @@ def run_exec_child(
         identity.confine(process, uid, gid, groups, last_capability())
         if is_streaming:
             if not os.read(status, 1):
-                os._exit(137)
+                os._exit(_KILLED)
         else:
             _die_with_supervisor(status)
         identity.load_deferred_filter(process)
@@ -97,11 +99,12 @@ def run_exec_child(
 
 def _die_with_supervisor(status: int) -> None:
     """Makes this process die with the supervisor, which enforces its timeout and delivers its result."""
-    kernel.prctl(kernel.PR_SET_PDEATHSIG, 9)
+    kernel.prctl(kernel.PR_SET_PDEATHSIG, signal.SIGKILL)
+    # No signal comes if the supervisor has died already. Its end of the pipe is closed then.
     watcher = select.poll()
     watcher.register(status, 0)
     if watcher.poll(0):
-        os._exit(137)
+        os._exit(_KILLED)
 
 
 def _error_number(error: BaseException) -> int | None:

@@ -74,6 +74,7 @@ def _open_null(number: int) -> int:
         os.close(fd)
     if number != 0:
         raise SetupFailed("cannot discard output: the container has no usable /dev/null; check what is mounted at /dev")
+    # A pipe without a writer reads like /dev/null.
     reader, writer = os.pipe()
     os.close(writer)
     return reader
@@ -89,7 +90,8 @@ def set_standard_descriptors(descriptors: list[int], uid: int, gid: int) -> None
         SetupFailed: Output must be discarded but the container has no /dev/null.
     """
     for number, fd in enumerate(descriptors):
-        if fd < 0 or _is_null(status := os.fstat(fd)):
+        status = os.fstat(fd) if fd >= 0 else None
+        if status is None or _is_null(status):
             null = _open_null(number)
             os.dup2(null, number)
             os.close(null)

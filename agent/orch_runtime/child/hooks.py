@@ -79,26 +79,30 @@ def _run(hook: HookPlan, plan: Plan, userns_fd: int | None) -> None:
     status, bundle = ("created", "/") if userns_fd is None else ("creating", _BUNDLE)
     state = {"ociVersion": OCI_VERSION, "id": plan["id"], "status": status, "pid": os.getpid(), "bundle": bundle}
     output = descriptors.memfd_create("output")
-    if (pid := os.fork()) == 0:
+    pid = os.fork()
+    if pid == 0:
         _execute(hook, plan, userns_fd, state, output)
-    pidfd, poller = descriptors.pidfd_open(pid), select.poll()
+    pidfd = descriptors.pidfd_open(pid)
+    poller = select.poll()
     poller.register(pidfd, select.POLLIN)
     has_ended = poller.poll(hook["timeout_s"] * 1000)
     os.close(pidfd)
     os.killpg(pid, signal.SIGKILL)  # also what it has left running, which the container could otherwise reach
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    said = os.pread(output, _SHOWN_BYTES, max(os.fstat(output).st_size - _SHOWN_BYTES, 0)).decode(errors="replace")
+    tail_offset = max(os.fstat(output).st_size - _SHOWN_BYTES, 0)
+    tail = os.pread(output, _SHOWN_BYTES, tail_offset).decode(errors="replace")
     os.close(output)
     if code:
         outcome = f"exited with {code}" if has_ended else f"took more than {hook['timeout_s']} s"
         name = " ".join([hook["path"], *hook["args"][1:2]])
-        raise SetupFailed(f"the hook {name} {outcome}: {said.strip() or 'no output'}", _HOOK_FAILED)
+        raise SetupFailed(f"the hook {name} {outcome}: {tail.strip() or 'no output'}", _HOOK_FAILED)
 
 
 def _execute(hook: HookPlan, plan: Plan, userns_fd: int | None, state: dict[str, object], output: int) -> None:
     try:
         os.setsid()
-        os.pwrite(stdin := descriptors.memfd_create("state"), json.dumps(state).encode(), 0)
+        stdin = descriptors.memfd_create("state")
+        os.pwrite(stdin, json.dumps(state).encode(), 0)
         for number, fd in enumerate((stdin, output, output)):
             os.dup2(fd, number)
         os.chdir(str(state["bundle"]))

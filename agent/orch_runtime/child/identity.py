@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 _MAX_FILE_BYTES = 1 << 20
 # setresuid(2) treats the next value as "keep the current ID", which would leave the process running as root.
 _MAX_ID = (1 << 32) - 2
+# Positions in a line of passwd(5) and of group(5).
+_NAME, _ID = 0, 2
+_PRIMARY_GID, _HOME = 3, 5
+_MEMBERS = 3
 
 
 def _lines(path: str) -> list[list[str]]:
@@ -42,18 +46,57 @@ def _lines(path: str) -> list[list[str]]:
 
 
 def _number(text: str) -> int:
-    number = int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else -1
-    return number if number <= _MAX_ID else -1
+    """Returns a user or group ID, or -1 if the text is not one."""
+    is_short_number = text.isascii() and text.isdigit() and len(text) <= 10
+    if is_short_number and int(text) <= _MAX_ID:
+        return int(text)
+    return -1
+
+
+def _groups() -> list[list[str]]:
+    return [entry for entry in _lines("/etc/group") if len(entry) > _ID]
+
+
+def _unknown_group(name: str) -> SetupFailed:
+    return SetupFailed(f"group {name!r} is not in the container's /etc/group; use an existing group or a numeric ID")
 
 
 def _group_numbers(names: list[str]) -> list[int]:
-    known = {entry[0]: _number(entry[2]) for entry in _lines("/etc/group") if len(entry) >= 3} if names else {}
+    if not names:
+        return []
+    known = {entry[_NAME]: _number(entry[_ID]) for entry in _groups()}
     for name in names:
         if known.get(name, -1) < 0:
-            raise SetupFailed(
-                f"group {name!r} is not in the container's /etc/group; use an existing group or a numeric ID"
-            )
+            raise _unknown_group(name)
     return [known[name] for name in names]
+
+
+def _find_account(name: str, uid: int) -> list[str] | None:
+    """Returns the line of /etc/passwd with this name, or else with this UID. "" and -1 match nothing."""
+    accounts = [entry for entry in _lines("/etc/passwd") if len(entry) > _HOME]
+    for entry in accounts:
+        if name and entry[_NAME] == name:
+            return entry
+    for entry in accounts:
+        if uid >= 0 and _number(entry[_ID]) == uid:
+            return entry
+    return None
+
+
+def _find_gid(groups: list[list[str]], name_or_number: str) -> int:
+    for entry in groups:
+        if entry[_NAME] == name_or_number:
+            return _number(entry[_ID])
+    return _number(name_or_number)
+
+
+def _memberships(groups: list[list[str]], user_name: str) -> list[int]:
+    gids = []
+    for entry in groups:
+        is_member = len(entry) > _MEMBERS and user_name in entry[_MEMBERS].split(",")
+        if is_member and _number(entry[_ID]) >= 0:
+            gids.append(_number(entry[_ID]))
+    return gids
 
 
 def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
@@ -65,21 +108,18 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
     Raises:
         SetupFailed: A name is unknown.
     """
-    uid, gid, home = user["uid"], user["gid"], "/"
+    uid, gid = user["uid"], user["gid"]
     groups = [*user["additional_gids"], *_group_numbers(user["groups"])]
     user_name, _, group_name = user["name"].partition(":")
-    accounts = _lines("/etc/passwd")
-    requested = user_name or str(uid)
-    account = next((entry for entry in accounts if len(entry) >= 6 and user_name and entry[0] == user_name), None)
-    number = _number(requested)
-    if account is None and number >= 0:
-        account = next((entry for entry in accounts if len(entry) >= 6 and _number(entry[2]) == number), None)
+    number = _number(user_name or str(uid))
+    account = _find_account(user_name, number)
+    home = "/"
     if account is not None:
-        home = account[5] or "/"
+        home = account[_HOME] or "/"
     if not user_name:
         return uid, gid, groups, home
     if account is not None:
-        uid, gid = _number(account[2]), _number(account[3])
+        uid, gid = _number(account[_ID]), _number(account[_PRIMARY_GID])
     elif number >= 0:
         uid, gid = number, 0
     else:
@@ -89,21 +129,13 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
         )
     if uid < 0 or gid < 0:
         raise SetupFailed(f"the container's /etc/passwd has an invalid UID or GID for user {user_name!r}")
-    known = _lines("/etc/group")
+    known = _groups()
     if group_name:
-        group = next((entry for entry in known if len(entry) >= 3 and entry[0] == group_name), None)
-        gid = _number(group[2]) if group is not None else _number(group_name)
+        gid = _find_gid(known, group_name)
         if gid < 0:
-            raise SetupFailed(
-                f"group {group_name!r} is not in the container's /etc/group; use an existing group or a numeric ID"
-            )
+            raise _unknown_group(group_name)
     elif account is not None:
-        member = account[0]
-        groups += [
-            _number(entry[2])
-            for entry in known
-            if len(entry) >= 4 and member in entry[3].split(",") and _number(entry[2]) >= 0
-        ]
+        groups += _memberships(known, account[_NAME])
     return uid, gid, list(dict.fromkeys([gid, *groups])), home
 
 
@@ -127,7 +159,10 @@ def _set_groups(groups: list[int], gid: int) -> None:
     except PermissionError:
         # A user namespace can deny setgroups despite CAP_SETGID (user_namespaces(7)). That is harmless if no other
         # groups are needed.
-        if set(groups) - {gid} or not kernel.effective_capabilities() >> NUMBERS["CAP_SETGID"] & 1:
+        if set(groups) - {gid}:
+            raise
+        has_setgid = kernel.effective_capabilities() & (1 << NUMBERS["CAP_SETGID"])
+        if not has_setgid:
             raise
 
 
@@ -143,10 +178,8 @@ def confine(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_ca
     _set_groups(groups, gid)
     os.setresgid(gid, gid, gid)
     if uid != 0:
-        kernel.prctl(kernel.PR_SET_KEEPCAPS, 1)
-        os.setresuid(uid, uid, uid)
-    else:
-        os.setresuid(0, 0, 0)
+        kernel.prctl(kernel.PR_SET_KEEPCAPS, 1)  # leaving root would clear the permitted set
+    os.setresuid(uid, uid, uid)
     permitted = masks["permitted"]
     effective = masks["effective"]
     if uid != 0:

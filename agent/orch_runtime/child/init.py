@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from orch_kernel import KernelError, mounts
 from orch_kernel import process as kernel
+from orch_runtime.errors import CANNOT_EXECUTE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,8 +29,10 @@ def cover_descriptors(plan: Plan, uid: int, warnings: list[str]) -> None:
 
     Images log through /proc/1/fd/1, but the kernel denies that to all who may not inspect the process.
     """
+    if not plan["init"] or "pid" in plan["shared"]:
+        return  # PID 1 is not our init process
     # A privileged container can inspect its init process, and needs a /proc without covers for nested containers.
-    if not plan["init"] or "pid" in plan["shared"] or not any(stage["masked"] for stage in plan["stage"]):
+    if not any(stage["masked"] for stage in plan["stage"]):
         return
     options = [("size", "4k"), ("nr_inodes", "8"), ("mode", "755"), ("uid", str(uid))]
     try:
@@ -57,14 +60,14 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
 
     End of file on `status_fd` tells the supervisor that the program is running, so this process closes its copy.
     """
-    everything = set(range(1, signal.NSIG)) - {32, 33}
+    everything = set(range(1, signal.NSIG)) - {32, 33}  # the C library reserves these two (nptl(7))
     signal.pthread_sigmask(signal.SIG_BLOCK, everything)
     program = os.fork()
     if program == 0:
         os.setsid()
         _link_streams()
         start_program()
-        os._exit(126)
+        os._exit(CANNOT_EXECUTE)
     os.close(status_fd)
     os.close(0)  # a writer must notice when the program closes its input
     kernel.close_range(3)
@@ -72,18 +75,23 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
     while True:
         number = signal.sigwaitinfo(everything).si_signo
         if number == signal.SIGCHLD:
-            while True:
-                try:
-                    pid, status = os.waitpid(-1, os.WNOHANG)
-                except ChildProcessError:
-                    break
-                if pid == 0:
-                    break
-                if pid == program:
-                    code = os.waitstatus_to_exitcode(status)
-                    os._exit(code if code >= 0 else 128 - code)
+            _reap_and_exit_with(program)
         elif number not in _NOT_FORWARDED:
             try:
                 os.kill(program, number)
             except OSError:
                 continue
+
+
+def _reap_and_exit_with(program: int) -> None:
+    """Reaps the children that have exited. If `program` is among them, exits with its code."""
+    while True:
+        try:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+        except ChildProcessError:
+            return
+        if pid == 0:
+            return
+        if pid == program:
+            code = os.waitstatus_to_exitcode(status)
+            os._exit(code if code >= 0 else 128 - code)

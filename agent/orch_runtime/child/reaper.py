@@ -27,11 +27,12 @@ def rename_process(title: bytes) -> None:
     """
     fields = kernel.stat_fields("self")
     start, end = int(fields[_ARGUMENTS_START]), int(fields[_ARGUMENTS_END])
+    command_line = title[: end - start - 1].ljust(end - start, b"\0")
     try:
         with open("/proc/self/comm", "wb", buffering=0) as name:
             name.write(title)
         with open("/proc/self/mem", "wb", buffering=0) as memory:
-            os.pwrite(memory.fileno(), title[: end - start - 1].ljust(end - start, b"\0"), start)
+            os.pwrite(memory.fileno(), command_line, start)
     except OSError:
         return  # Hardened kernels deny this. The process works all the same.
 

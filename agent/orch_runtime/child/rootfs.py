@@ -18,6 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import MountPlan, Plan, RootfsPlan
 
+#: An image must not redirect these mounts with a symbolic link.
 _STRICT_TARGETS = ("/proc", "/sys", "/dev")
 
 
@@ -25,7 +26,10 @@ def _overlay_by_path(rootfs: RootfsPlan, base: str) -> int:
     """Mounts the overlay with mount(2), because before Linux 6.7 the new mount API cannot take many layers."""
     process.unshare(process.CLONE_NEWNS)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
-    data = f"upperdir={rootfs['upper']},workdir={rootfs['work']}{',userxattr' if in_user_namespace() else ''},lowerdir="
+    data = f"upperdir={rootfs['upper']},workdir={rootfs['work']}"
+    if in_user_namespace():
+        data += ",userxattr"
+    data += ",lowerdir="
     lower = rootfs["lower"]
     if len(data + ":".join(lower)) > 4000:
         # mount(2) accepts one page of options. Relative layer paths are shorter.
@@ -212,7 +216,7 @@ def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> int:
     os.close(mount_point)
     root_fd = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
     stages = plan["stage"]
-    later = []
+    later = []  # the stages that the mount at /sys would cover
     for index, stage in enumerate(stages):
         if stage["target"].startswith("/sys/"):
             later.append(index)

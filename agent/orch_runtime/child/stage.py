@@ -74,11 +74,12 @@ def _open_host_device(path: str) -> int:
 
 
 def _mount_cgroup(directory: str, mount: MountPlan, controllers: list[tuple[str, str]]) -> None:
-    if not controllers:
+    if not controllers:  # the node runs without cgroups
         mounts.mount("tmpfs", directory, "tmpfs", _RESTRICTED | mounts.MS_RDONLY, "mode=755,size=0")
         return
-    if controllers[0][0] == "":
-        mounts.mount("cgroup", directory, controllers[0][1], mount["flags"])
+    subdirectory, file_system = controllers[0]
+    if not subdirectory:  # cgroup v2 has a single hierarchy
+        mounts.mount("cgroup", directory, file_system, mount["flags"])
         return
     mounts.mount("tmpfs", directory, "tmpfs", _RESTRICTED, "mode=755,size=64k")
     for name, options in controllers:
@@ -109,7 +110,7 @@ def _restrict(stage: StagePlan, directory: str, base: str) -> None:
     readonly = [path[len(root) :] for path in stage["readonly"]]
     if root == "/proc" and "/sys" in readonly:
         _protect_proc(directory, base + _READONLY_PROC, stage["masked"])
-        readonly = [path for path in readonly if path.count("/") != 1]
+        readonly = [path for path in readonly if path.count("/") != 1]  # the top level is read-only now
     for path in stage["masked"]:
         mount_point = directory + path[len(root) :]
         try:
@@ -140,7 +141,8 @@ def _protect_proc(directory: str, view: str, masked: list[str]) -> None:
     target = f"../{os.path.basename(directory)}/"
     for entry in os.scandir():
         name = entry.name
-        if not (name.isdigit() or entry.is_symlink() or f"/proc/{name}" in masked):
+        belongs_to_process = name.isdigit() or entry.is_symlink()  # links such as self and net
+        if not belongs_to_process and f"/proc/{name}" not in masked:
             mounts.mount(name, target + name, "", mounts.MS_BIND)
 
 

@@ -88,10 +88,13 @@ def _map_layers(rootfs: RootfsPlan, namespace_fd: int) -> None:
 
 
 def _shifted_options(mount: MountPlan, ids: IdRange) -> list[list[str]]:
-    return [
-        [key, str(host_id(ids, int(value))) if key in ("uid", "gid") and value.isdigit() else value]
-        for key, value in mount["options"]
-    ]
+    options = []
+    for key, value in mount["options"]:
+        if key in ("uid", "gid") and value.isdigit():
+            options.append([key, str(host_id(ids, int(value)))])
+        else:
+            options.append([key, value])
+    return options
 
 
 def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) -> None:
@@ -105,7 +108,8 @@ def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) ->
             _map_tree(tree, namespace_fd, f"{mount['source']} (mounted at {mount['target']})")
     os.close(namespace_fd)
     for device in plan["devices"]:
-        device[4:] = [host_id(ids, owner) for owner in device[4:]]
+        uid, gid = device[4:]
+        device[4:] = [host_id(ids, uid), host_id(ids, gid)]
     for index, stage in enumerate(plan["stage"]):
         for mount in stage["mounts"]:
             _shift_staged(mount, stage_directory(index) + mount["target"].removeprefix(stage["target"]), ids)
@@ -120,7 +124,7 @@ def _shift_staged(mount: MountPlan, mount_point: str, ids: IdRange) -> None:
         device = os.stat(mount_point).st_dev
         for name in (".", *os.listdir(mount_point)):
             status = os.lstat(f"{mount_point}/{name}")
-            if status.st_dev == device:
+            if status.st_dev == device:  # not a mount below it, such as /dev/shm
                 os.lchown(f"{mount_point}/{name}", host_id(ids, status.st_uid), host_id(ids, status.st_gid))
 
 
@@ -135,7 +139,7 @@ def enter(fd: int, ids: IdRange | None, groups: list[int]) -> None:
     if ids is None:
         return
     for group in groups:
-        host_id(ids, group)
+        host_id(ids, group)  # only to check that it is mapped
     kernel.setns(fd, kernel.CLONE_NEWUSER, "user namespace")
     os.close(fd)
     os.setresgid(0, 0, 0)

@@ -122,23 +122,18 @@ def default_profile() -> dict[str, Any]:
     ]
     without_admin = {"caps": ["CAP_SYS_ADMIN"]}
     for call in ("clone", "unshare"):
-        rules.append(
-            {
-                **_allow([call], _argument("SCMP_CMP_MASKED_EQ", _ANY_NAMESPACE)),
-                "excludes": without_admin,
-            }
-        )
-        rules += [
-            {**_refuse([call], _argument("SCMP_CMP_MASKED_EQ", flag, flag)), "excludes": without_admin}
-            for flag in _NEW_NAMESPACES
-        ]
-    opened_by: dict[str, list[str]] = {}
+        without_namespaces = _allow([call], _argument("SCMP_CMP_MASKED_EQ", _ANY_NAMESPACE))
+        rules.append({**without_namespaces, "excludes": without_admin})
+        for flag in _NEW_NAMESPACES:
+            with_namespace = _refuse([call], _argument("SCMP_CMP_MASKED_EQ", flag, flag))
+            rules.append({**with_namespace, "excludes": without_admin})
+    unlocked_by: dict[str, list[str]] = {}
     for capability, calls in _BY_CAPABILITY.items():
         rules.append({**_allow(calls.split()), "includes": {"caps": [capability]}})
         for call in calls.split():
-            opened_by.setdefault(call, []).append(capability)
+            unlocked_by.setdefault(call, []).append(capability)
     rules += [
-        {**_refuse([call]), "excludes": {"caps": opened_by.get(call, [])}} for call in _REFUSED.split()
+        {**_refuse([call]), "excludes": {"caps": unlocked_by.get(call, [])}} for call in _REFUSED.split()
     ]  # fmt: skip
     return {"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": errno.ENOSYS, "syscalls": rules}
 

@@ -77,6 +77,9 @@ def close_input(supervisor: Supervisor, container: Container) -> None:
 def restore(supervisor: Supervisor) -> None:
     """Restores the attachments that existed when the previous supervisor exited."""
     for name in [entry for entry in supervisor.store.restored if entry.startswith(_PREFIX)]:
-        container = supervisor.containers.get(name.removeprefix(_PREFIX).rpartition(":")[0])
-        if container is not None and container.log is not None and container.status != names.STATUS_EXITED:
+        container_id, _, _ = name.removeprefix(_PREFIX).rpartition(":")
+        container = supervisor.containers.get(container_id)
+        if container is None or container.log is None:
+            continue
+        if container.status != names.STATUS_EXITED:
             _add_client(supervisor, container, name, supervisor.store.restored.pop(name))

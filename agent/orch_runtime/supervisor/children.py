@@ -39,6 +39,7 @@ _FAILURES_BEFORE_PAUSE = 3
 PAUSE_S = 30.0
 #: A cgroup that stays busy holds a copy in progress, which does not end with the container's PID namespace.
 _KILL_AT_ATTEMPT = 4
+_LAST_ATTEMPT = 12
 _RECEIVE_FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 
 
@@ -184,7 +185,8 @@ class ChildPool:
         elif child.prepared and child in self._idle:
             self._failures = 0
             self._set_devices(child)
-        if child.on_change is None and child.closed and child in self._idle:
+        is_pooled = child.on_change is None and child in self._idle
+        if is_pooled and child.closed:
             self._idle.remove(child)
             self._failures += 1
             message = child.failure[1] if child.failure else "it was killed"
@@ -208,7 +210,9 @@ class ChildPool:
     def take(self, plan: Plan) -> Child:
         """Returns a pooled child that matches the plan, or forks a new one."""
         group = plan.get("group", "")
-        if plan["shared"] or group or "hooks" in plan:  # a cgroup cannot be moved into a group
+        # A pooled child has its own namespaces already, and its cgroup cannot be moved into a group.
+        needs_own_child = plan["shared"] or group or "hooks" in plan
+        if needs_own_child:
             netns = plan["network"] == "new"
             # Hooks run during set-up, and a link in the image must not lead them to a disk of the host.
             rules = plan["limits"].get("devices", []) if "hooks" in plan else []
@@ -234,12 +238,14 @@ class ChildPool:
 
     def refill(self) -> bool:
         """Moves the pool one child closer to its target. Returns whether there is more to do."""
-        now = time.monotonic()
-        if not self._stage_key or self._is_closed or now < self._paused_until:
+        if not self._stage_key:
+            return False  # no request has shown yet what to prepare
+        if self._is_closed or time.monotonic() < self._paused_until:
             return False
         for child in self._idle:
             rules_differ = child.prepared and child.device_rules != self._device_rules
-            if child.stage_key != self._stage_key or child.has_netns != self._wants_netns or rules_differ:
+            setup_differs = child.stage_key != self._stage_key or child.has_netns != self._wants_netns
+            if setup_differs or rules_differ:
                 self._idle.remove(child)
                 self.discard(child)
                 return True
@@ -275,12 +281,12 @@ class ChildPool:
     def remove_cgroup(self, cgroup: str, attempt: int = 0) -> None:
         """Removes a cgroup, retrying with backoff while it is busy."""
         if self._cgroups.remove(cgroup):
-            if "/" in cgroup:
+            if "/" in cgroup:  # it was in a quota group
                 self.groups.prune()
             return
         if attempt == _KILL_AT_ATTEMPT:
             self._kill(cgroup)
-        if attempt == 12:
+        if attempt == _LAST_ATTEMPT:
             log(WARNING, "cgroup.removal_failed", cgroup=cgroup, retry="at the next restart")
             return
         self._loop.after(0.002 * (1 << min(attempt, 9)), lambda: self.remove_cgroup(cgroup, attempt + 1))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+from signal import SIGHUP, SIGKILL
 
 from orch_kernel.descriptors import P_PIDFD
 from orch_kernel.loop import EDGE_READ
@@ -42,7 +43,8 @@ class RunningCommand:
         #: The error number, if it could not start for lack of a resource.
         self.shortage = 0
         self._loop = supervisor.loop
-        self._pidfd, self._status = pidfd, status
+        self._pidfd = pidfd
+        self._status = status
         self._done = done
         self._report = b""
         self._pipes = supervisor.pipes
@@ -70,9 +72,9 @@ class RunningCommand:
             self._timed_out = True
             if has_reaper:
                 os.kill(self.pid, ABORT_SIGNAL)
-                self._loop.after(HANG_UP_S, lambda: self.signal(9))
+                self._loop.after(HANG_UP_S, lambda: self.signal(SIGKILL))
             else:
-                self.signal(9)
+                self.signal(SIGKILL)
 
         self._timeout = self._loop.after(timeout_ms / 1000, on_timeout)
 
@@ -86,7 +88,10 @@ class RunningCommand:
         """Sends a signal to the command's process group."""
         if self._exited:
             return
-        for target in (-self.pid, self.pid) if number == 9 else (-self.pid,):
+        targets = [-self.pid]
+        if number == SIGKILL:
+            targets.append(self.pid)  # it has no process group of its own until it calls setsid
+        for target in targets:
             try:
                 os.kill(target, number)
             except ProcessLookupError:
@@ -94,8 +99,8 @@ class RunningCommand:
 
     def hang_up(self) -> None:
         """Sends SIGHUP because the client has disconnected, then SIGKILL after a grace period."""
-        self.signal(1)
-        self._loop.after(HANG_UP_S, lambda: self.signal(9))
+        self.signal(SIGHUP)
+        self._loop.after(HANG_UP_S, lambda: self.signal(SIGKILL))
 
     def _on_exit(self, reader: OutputPipe, output: int) -> None:
         self._loop.forget(self._pidfd)
@@ -200,11 +205,15 @@ class StreamingCommand(RunningCommand):
             self._loop.watch(fd, lambda _events, fd=fd: self._discard(fd), EDGE_READ)  # type: ignore[misc]
 
     def _discard(self, fd: int) -> None:
+        if self._exited:
+            return
         try:
-            if not self._exited and all(os.read(fd, _READ_BYTES) for _ in range(_DISCARD_ROUNDS)):
-                self._loop.after(0, lambda: self._discard(fd))  # a flood must not starve the loop
+            for _ in range(_DISCARD_ROUNDS):
+                if not os.read(fd, _READ_BYTES):
+                    return
         except OSError:  # no more data, or the terminal's slave side is closed
             return
+        self._loop.after(0, lambda: self._discard(fd))  # a flood must not starve the loop
 
     def signal(self, number: int) -> None:
         """Sends a signal, unless the keeper has reaped the command and its PID may have been reused."""

@@ -136,6 +136,7 @@ class Container:
         """Returns the fields of `protocol.ContainerState`."""
         # A client that sees the exit expects the log to be complete.
         is_logging = self.log is not None and self.log.is_awaited
+        journal_warnings = self.log.journal.warnings if self.log and self.log.journal else []
         return {
             "id": self.id,
             "status": names.STATUS_RUNNING if is_logging else self.status,
@@ -148,7 +149,7 @@ class Container:
             "exit_known": self.exit_known,
             "oom_killed": self.oom_killed,
             "annotations": self.annotations,
-            "warnings": self.warnings + (self.log.journal.warnings if self.log and self.log.journal else []),
+            "warnings": self.warnings + journal_warnings,
             "logs_dropped": self.log.dropped if self.log is not None else 0,
         }
 
@@ -158,7 +159,8 @@ class Container:
 
     def commit(self, request: bytes) -> None:
         """Writes state.json, including the raw request. The container exists from this point on."""
-        replace_file(f"{self.directory}/state.json", self._persistent()[:-1] + b',"request":' + request + b"}")
+        unclosed = self._persistent().removesuffix(b"}")  # the request is JSON already
+        replace_file(f"{self.directory}/state.json", unclosed + b',"request":' + request + b"}")
 
     def save(self) -> None:
         """Writes status.json."""
@@ -193,7 +195,7 @@ class StateWriter:
         try:
             container.save()
         except KernelError as error:
-            if error.number == errno.ENOENT:
+            if error.number == errno.ENOENT:  # the container has been deleted
                 return
             if not self.waiting:
                 log_failure("container.state_write_failed", error, retry=True)

@@ -1,4 +1,11 @@
-"""The container table and the life cycle operations on it."""
+"""The container table and the life cycle operations on it.
+
+The supervisor can die at any step of a start, and the container's child then has to decide alone whether to run. So the
+state file is always written before the child is told, and the child follows the file if no message comes.
+
+The status in memory lags behind that file. Clients see "running" only once the child has executed the program, because
+until then the start can still fail, and a failed start leaves no container behind.
+"""
 
 from __future__ import annotations
 
@@ -185,7 +192,8 @@ class Supervisor:
             )
             self.store.put(names.LOG_PREFIX + container.id, readers)
         rules = plan["limits"].get("devices", [])
-        others: LimitsPlan = {key: value for key, value in plan["limits"].items() if key != "devices"}  # type: ignore[assignment]
+        others = plan["limits"].copy()
+        others.pop("devices", None)
         container.warnings = self.cgroups.set_limits(child.cgroup, others)
         container.oom_fd = child.oom_fd
         container.created_at_unix_ms = unix_ms()
@@ -262,7 +270,7 @@ class Supervisor:
         if child.ready and child.on_ready is not None:
             on_ready, child.on_ready = child.on_ready, None
             on_ready()
-            if container.child is None:
+            if container.child is None:  # the commit failed, and the start was aborted
                 return
         if child.executing:
             self._release_slot(container)  # execve waits if another container holds a lease on the program
@@ -274,12 +282,14 @@ class Supervisor:
                 child.channel.close()
                 self._settle(container, names.STATUS_RUNNING)
                 return
-            code, message = child.failure or (126, "its init process was killed during set-up")
+            code, message = child.failure or (CANNOT_EXECUTE, "its init process was killed during set-up")
             oom = self.cgroups.oom_kills(container.cgroup) > 0
             if oom and child.failure is None:
                 message = "it ran out of memory during set-up; raise its memory limit"
             self._abort(container, StartFailed(f"container {container.id} did not start: {message}", code))
-        elif child.ready and container.status == names.STATUS_CREATING and not container.started_at_unix_ms:
+            return
+        is_create_pending = container.status == names.STATUS_CREATING and not container.started_at_unix_ms
+        if child.ready and is_create_pending:
             container.warnings += child.warnings
             child.warnings = []
             self._settle(container, names.STATUS_CREATED)
@@ -298,6 +308,7 @@ class Supervisor:
         child, container.child = container.child, None
         if child is not None:
             child.on_change = None
+            # Both objects have these two descriptors, and each must be closed only once.
             child.oom_fd = -1
             container.pidfd = -1
             self.pool.discard(child)
@@ -368,7 +379,7 @@ class Supervisor:
         container.oom_killed = self.cgroups.oom_kills(container.cgroup) > 0
         container.status = names.STATUS_EXITED
         container.exit_known = status is not None
-        code = -9 if status is None else status
+        code = -signal.SIGKILL if status is None else status
         container.exit_signal = -code if code < 0 else 0
         container.exit_code = 128 - code if code < 0 else code
         container.finished_at_unix_ms = when_unix_ms
@@ -469,7 +480,7 @@ class Supervisor:
         _check_has_processes(container)
         if not 1 <= number < signal.NSIG:
             raise InvalidConfig("signal", f"{number} is not a signal")
-        if all_processes and number == 9:
+        if all_processes and number == signal.SIGKILL:
             self.cgroups.kill(container.cgroup)
             return
         targets = self.cgroups.processes(container.cgroup) if all_processes else [container.pid]
@@ -481,13 +492,13 @@ class Supervisor:
                     os.kill(pid, number)
             except ProcessLookupError:
                 continue
-        if number == 9 and container.status == names.STATUS_PAUSED:
+        if number == signal.SIGKILL and container.status == names.STATUS_PAUSED:
             self.cgroups.freeze(container.cgroup, frozen=False)
 
     def kill_sharers(self, partner_id: str) -> None:
         """Kills all processes in the containers that share a container's network namespace."""
         for sharer in [each for each in self.by_pid.values() if each.partner == partner_id]:
-            self.kill(sharer, 9, all_processes=False)
+            self.kill(sharer, signal.SIGKILL, all_processes=False)
             self.cgroups.kill(sharer.cgroup)
 
     def delete(self, container: Container, done: Callable[[], None], *, force: bool) -> None:
@@ -503,17 +514,23 @@ class Supervisor:
         if not force:
             raise WrongState(f"container {container.id} is {container.status}; stop it first, or delete with force")
 
-        def after() -> None:
+        def delete_once_settled(error: Exception | None) -> None:
+            if error:  # a failed start has removed it
+                done()
+            else:
+                self.delete(container, done, force=True)
+
+        def remove() -> None:
             self._remove(container)
             done()
 
         if container.status == names.STATUS_CREATING:
-            container.on_settled.append(lambda error: done() if error else self.delete(container, done, force=True))
+            container.on_settled.append(delete_once_settled)
             return
-        container.on_exit.append(after)
-        if len(container.on_exit) == 1:
+        container.on_exit.append(remove)
+        if len(container.on_exit) == 1:  # otherwise an earlier request has killed it
             self.cgroups.kill(container.cgroup)
-            self.kill(container, 9, all_processes=False)
+            self.kill(container, signal.SIGKILL, all_processes=False)
 
     def set_paused(self, container: Container, *, paused: bool) -> None:
         """Pauses or resumes a container."""

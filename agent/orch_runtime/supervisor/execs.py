@@ -39,7 +39,8 @@ MAX_CAPTURED = 16
 #: For the node. An owner gets half of what the others leave, and always one.
 MAX_STREAMING = 512
 #: Commands may use half of the descriptors that new containers must leave free. That is enough for a few of them.
-_RESERVED_DESCRIPTORS, _FEW_COMMANDS = 64, 8
+_RESERVED_DESCRIPTORS = 64
+_FEW_COMMANDS = 8
 MAX_TIMEOUT_MS = 24 * 3600 * 1000
 
 
@@ -106,8 +107,9 @@ class Execs:
             pipes.close(output_writer)
 
         def on_done(result: dict[str, object]) -> None:
-            self._captured -= Counter([container])
-            if not command.shortage or (command.shortage == errno.EAGAIN and self._is_full(container)):
+            self._captured -= Counter([container])  # also drops the entry at zero
+            hit_own_limit = command.shortage == errno.EAGAIN and self._is_full(container)
+            if not command.shortage or hit_own_limit:
                 done(result)
             else:
                 refuse(SupervisorRefused(f"the node is short of resources: {os.strerror(command.shortage)}"))
@@ -197,12 +199,12 @@ class Execs:
         """Adopts a container's detached commands after a restart, and hangs up on the others."""
         for name in os.listdir(container.directory):
             number = name.removeprefix(RECORD_PREFIX)
-            if number == name or not number.isdigit():
+            if not name.startswith(RECORD_PREFIX) or not number.isdigit():
                 continue
             with open(f"{container.directory}/{name}", "rb") as file:
                 record = json.load(file)
             pid = int(number)
-            if start_time(pid) != record["start_time"]:
+            if start_time(pid) != record["start_time"]:  # it has exited
                 os.unlink(f"{container.directory}/{name}")
                 continue
             command = StreamingCommand(self._supervisor, pid, -1, -1, _discard_result, container.directory)

@@ -33,6 +33,7 @@ class ExitJournal:
             self._read_file(entries)
             if os.stat(self._path).st_ino == self._inode:
                 return entries
+            # The keeper has replaced the journal, so continue with the new file.
             os.close(self._fd)
             self._fd = -1
 

@@ -127,7 +127,9 @@ def _serve(channel: socket.socket, root: str) -> NoReturn:
     own_pid_namespace = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     while True:
         (flags, names), received = _receive(channel)
-        pid, pidfds, failure = 0, [], None
+        pid = 0
+        pidfds = []
+        failure = None
         try:
             pid, pidfd = _fork(flags, dict(zip(names, received, strict=True)))
             pidfds.append(pidfd)

@@ -62,15 +62,15 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
     # Close everything else, so that clients and children see end of file instead of waiting.
     close_all_except(listener.fileno(), *(fd for descriptors in held.values() for fd in descriptors))
     exit_poller = select.poll()
-    for name, descriptors in held.items():
-        if name.startswith(names.PIDFD_PREFIX):
-            exit_poller.register(descriptors[0], select.POLLIN)
+    pidfds = [descriptors[0] for name, descriptors in held.items() if name.startswith(names.PIDFD_PREFIX)]
+    for pidfd in pidfds:
+        exit_poller.register(pidfd, select.POLLIN)
     listener.settimeout(_RETENTION_S)
     while True:
         try:
             successor, _ = listener.accept()
         except TimeoutError:
-            if len(exit_poller.poll(0)) == sum(name.startswith(names.PIDFD_PREFIX) for name in held):
+            if len(exit_poller.poll(0)) == len(pidfds):  # all containers have exited
                 return
             continue
         with successor:

@@ -15,9 +15,11 @@ from orch_kernel.loop import WRITE, Loop
 from orch_runtime.log import WARNING, log
 
 SOCKET_PATH = "/run/systemd/journal/socket"
-_CONTAINER_BYTES, _NODE_BYTES = 8 << 20, 32 << 20
+_CONTAINER_BYTES = 8 << 20
+_NODE_BYTES = 32 << 20
 #: Once floods have filled the node's queue, each container may still queue this much, up to a total.
-_QUIET_BYTES, _QUIET_NODE_BYTES = 64 << 10, 48 << 20
+_QUIET_BYTES = 64 << 10
+_QUIET_NODE_BYTES = 48 << 20
 #: What a queued line costs beyond its length.
 _OVERHEAD_BYTES = 128
 _BATCH_LINES = 256
@@ -47,10 +49,11 @@ class JournalStream:
             share_bytes = _CONTAINER_BYTES if self._sender.queued_bytes < _NODE_BYTES else _QUIET_BYTES
             if self.queued_bytes >= share_bytes or self._sender.queued_bytes >= _QUIET_NODE_BYTES:
                 if not self._unreported and self._sender.queued_bytes < 2 * _NODE_BYTES:
-                    self._sender.add(self, b"")
+                    self._sender.add(self, b"")  # becomes the notice about dropped lines
                 self._unreported += len(records) - position
                 return
-            if record.endswith(b"\n") or (at_end and position == len(records) - 1):
+            is_last_output = at_end and position == len(records) - 1
+            if record.endswith(b"\n") or is_last_output:
                 self._sender.add(self, common + _field("MESSAGE", record.removesuffix(b"\n").removesuffix(b"\r")))
             else:
                 self._sender.add(self, common + b"CONTAINER_PARTIAL_MESSAGE=true\n" + _field("MESSAGE", record))

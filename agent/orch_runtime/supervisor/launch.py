@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.container import Container
 
 _RESERVED_DESCRIPTORS = 128
+_REQUIRED_KEYS = {"id", "rootfs", "stage", "stage_key", "mounts", "process", "limits", "log", "network"}
 #: Only mapped users can create files in an idmapped mount. This lets the host's root copy files into a container
 #: without CAP_SETUID; it then changes their owner. The container's own namespace does not have this mapping.
 _HOST_ROOT_IN_MOUNTS = ((1 << 31) - 2, 0, 1)
@@ -35,26 +36,20 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
     """
     if not isinstance(plan, dict):
         raise InvalidConfig("plan", "must be an object created by compile_config")
-    missing = {
-        "id",
-        "rootfs",
-        "stage",
-        "stage_key",
-        "mounts",
-        "process",
-        "limits",
-        "log",
-        "network",
-    } - plan.keys()
+    missing = _REQUIRED_KEYS - plan.keys()
     if missing:
         raise InvalidConfig("plan", f"lacks {', '.join(sorted(missing))}; create plans with compile_config")
     if descriptors and plan["terminal"] is not None:
         raise InvalidConfig("process.terminal", "cannot be combined with client-supplied streams; omit one of them")
     check_group(plan.get("group", ""))
     container_id = plan["id"]
-    if not isinstance(container_id, str) or not container_id or "/" in container_id or container_id.startswith("."):
+    if not isinstance(container_id, str) or not _is_file_name(container_id):
         raise InvalidConfig("plan.id", f"{container_id!r} is not a valid container ID")
     return container_id
+
+
+def _is_file_name(text: str) -> bool:
+    return bool(text) and "/" not in text and not text.startswith(".")
 
 
 def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
@@ -63,7 +58,8 @@ def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
     A process with CAP_SYS_ADMIN keeps it: it can mount the host's devices anyway.
     """
     masks = process["capabilities"].copy()
-    if cgroups.enforces_device_rules or masks["bounding"] >> NUMBERS["CAP_SYS_ADMIN"] & 1:
+    has_sys_admin = masks["bounding"] & (1 << NUMBERS["CAP_SYS_ADMIN"])
+    if cgroups.enforces_device_rules or has_sys_admin:
         return process
     for name in ("bounding", "effective", "permitted", "inheritable", "ambient"):
         masks[name] &= ~(1 << NUMBERS["CAP_MKNOD"])
@@ -154,7 +150,8 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
         os.close(both)
         readers.append(reader)
         return -1
-    if plan["log"] is not None or plan["stdin"] or plan["attachable"]:
+    is_output_read = plan["log"] is not None or plan["stdin"] or plan["attachable"]
+    if is_output_read:
         for position in (1, 2):
             reader, streams[position] = _create_pipe()
             readers.append(reader)
@@ -162,7 +159,7 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
             os.fchmod(reader, 0o622)
     if not plan["stdin"]:
         return -1
-    if plan["stdin_closable"]:
+    if plan["stdin_closable"]:  # a program that held both ends would never read end of file
         streams[0], writer = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(writer, False)
         return writer
@@ -200,7 +197,9 @@ def assign_child(pool: ChildPool, container: Container, plan: Plan, descriptors:
         namespaces = theirs[-3:]
         child = container.child = pool.take(plan)
         container.cgroup = child.cgroup
-        container.pid, container.start_time, container.pidfd = child.pid, child.start_time, child.pidfd
+        container.pid = child.pid
+        container.start_time = child.start_time
+        container.pidfd = child.pidfd
         os.mkdir(container.directory, 0o700)
         directory_fd = os.open(container.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         theirs.append(directory_fd)
@@ -208,6 +207,7 @@ def assign_child(pool: ChildPool, container: Container, plan: Plan, descriptors:
         ours += [*readers, stdin]
         theirs += [fd for fd in streams if fd not in descriptors]
         passed = [directory_fd, *streams, *namespaces]
+        # A socket cannot carry -1, so the layout tells the child which descriptor is which.
         present = [fd for fd in passed if fd >= 0]
         layout = [present.index(fd) if fd >= 0 else -1 for fd in passed]
         send_plan(child, marshal.dumps((plan, layout), 2), present)  # type: ignore[arg-type]  # a TypedDict is a dict

@@ -75,9 +75,18 @@ class LogFile:
         if missing := self.dropped - self._reported:
             text = f"orch: {missing} lines were dropped because the log could not be written"
             notice = _encode([f"{text}; check the disk space of the node\n".encode()], "stderr", timestamp())
-            if not self._append(notice):
+            if self._append(notice) == 0:
                 self._reported = self.dropped
         self.dropped += self._append(lines)
+
+    def _end_of_fitting(self, lines: list[bytes], start: int) -> int:
+        """Returns the position after the last line that fits. An empty file takes one line of any length."""
+        size = self._size
+        for position in range(start, len(lines)):
+            if size and size + len(lines[position]) > self._max_bytes:
+                return position
+            size += len(lines[position])
+        return len(lines)
 
     def _append(self, lines: list[bytes]) -> int:
         """Returns the number of lines that could not be written."""
@@ -87,10 +96,7 @@ class LogFile:
             try:
                 if self._fd < 0:
                     self._open()
-                size = self._size
-                while position < len(lines) and (size == 0 or size + len(lines[position]) <= self._max_bytes):
-                    size += len(lines[position])
-                    position += 1
+                position = self._end_of_fitting(lines, start)
                 if position == start:
                     self._rotate()
                     continue
@@ -298,7 +304,8 @@ class LogPump:
         for _ in range(rounds):
             if self._terminal < 0:
                 return
-            if rounds != _LAST_ROUNDS and self._is_congested():
+            may_wait = rounds != _LAST_ROUNDS  # the final flush cannot
+            if may_wait and self._is_congested():
                 if not self._is_postponed:
                     self._is_postponed = True
                     self._loop.after(CONGESTION_RETRY_S, self._resume_terminal)
@@ -362,7 +369,8 @@ class LogPump:
         if self._unfinished:
             return
         self._pipes.close(*self._open)
-        self._open, self._outputs = {}, []
+        self._open = {}
+        self._outputs = []
         for client in list(self.clients):
             client.close()
         if self._file is not None:

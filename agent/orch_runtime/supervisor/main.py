@@ -30,8 +30,10 @@ from orch_runtime.supervisor.server import SupervisorServer
 _COLLECT_AFTER_OBJECTS = 1000
 
 
-def _collect_garbage() -> bool:
-    """Frees reference cycles once enough objects have accumulated. Returns False, because no work remains."""
+def _use_quiet_moment(pool: ChildPool) -> bool:
+    """Refills the pool, and then frees reference cycles. Returns whether work remains."""
+    if pool.refill():
+        return True
     if gc.get_count()[0] > _COLLECT_AFTER_OBJECTS:
         gc.collect()
     return False
@@ -112,7 +114,7 @@ def main(arguments: list[str]) -> int:
     recover(supervisor, execs)
     server = SupervisorServer(loop, listener, Operations(supervisor, execs).handlers, pipes)
     supervisor.publish = server.publish
-    loop.on_quiet = lambda: pool.refill() or _collect_garbage()
+    loop.on_quiet = lambda: _use_quiet_moment(pool)
     loop.watch(store.channel.fileno(), lambda _events: _on_keeper(supervisor, store.channel), select.EPOLLIN)
     log(INFO, "supervisor.started")
     loop.run()

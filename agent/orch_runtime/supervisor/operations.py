@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 
 from orch_kernel import KernelError, fdstore
 from orch_runtime import names
@@ -80,7 +81,8 @@ class Operations:
 
         if len(request.descriptors) not in (0, 3):
             raise InvalidConfig("descriptors", "must be stdin, stdout and stderr, or none")
-        plan, start = request.fields.get("plan"), request.fields["op"] == names.OP_RUN
+        plan = request.fields.get("plan")
+        start = request.fields["op"] == names.OP_RUN
         self.supervisor.launch(plan, request.raw, request.descriptors, done, start=start)  # type: ignore[arg-type]
 
     def _start(self, request: Request) -> None:
@@ -88,7 +90,7 @@ class Operations:
         self.supervisor.start(container, lambda error: request.respond(container.to_wire(), error))
 
     def _kill(self, request: Request) -> dict[str, object]:
-        number = request.fields.get("signal", 15)
+        number = request.fields.get("signal", signal.SIGTERM)
         if not isinstance(number, int):
             raise InvalidConfig("signal", "must be a number")
         self.supervisor.kill(self._container(request), number, all_processes=bool(request.fields.get("all")))
@@ -192,7 +194,8 @@ class Operations:
 
     def _helper_cgroups(self, request: Request) -> dict[str, object]:
         """Returns the directories in which a process's memory is charged to the container `id` or to a `group`."""
-        cgroups, groups = self.supervisor.cgroups, self.supervisor.pool.groups
+        cgroups = self.supervisor.cgroups
+        groups = self.supervisor.pool.groups
         container = self._container(request) if "id" in request.fields else None
         if container is None:
             paths = groups.helper_paths(check_group(request.fields.get("group")))
@@ -253,10 +256,12 @@ class Operations:
                 on_deleted(container.id)
 
     def _finish_shutdown(self, request: Request, attempt: int) -> None:
-        left = [name for name in self.supervisor.cgroups.names() if not self.supervisor.cgroups.remove(name)]
+        # A cgroup stays busy until its killed processes are gone, so this retries for two seconds.
+        cgroups = self.supervisor.cgroups
+        left = [name for name in cgroups.names() if not cgroups.remove(name)]
         if left and attempt < 200:
             self.supervisor.loop.after(0.01, lambda: self._finish_shutdown(request, attempt + 1))
             return
-        self.supervisor.cgroups.remove_parent()
+        cgroups.remove_parent()
         request.respond({"left": left})
         fdstore.send(self.supervisor.store.channel, {"op": "shutdown"})

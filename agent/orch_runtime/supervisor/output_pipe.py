@@ -1,4 +1,8 @@
-"""Reads the output of containers and commands through the supervisor's pipe server."""
+"""Reads the output of containers and commands through the supervisor's pipe server.
+
+A container can make any read of its pipe block (see `pipe_server`), and the supervisor can die with data in hand. So it
+only asks the server for a copy of the data, and each request removes what was handled after the previous one.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ if TYPE_CHECKING:
 CONGESTION_RETRY_S = 0.01
 _FIRST_RECHECK_S, _LONGEST_RECHECK_S = 0.002, 1.0
 # The loop waits this long at most for a container's last output, and spends at most this share of its time on that.
-_LONGEST_WAIT_S, _WAIT_SHARE = 1.0, 0.1
+_LONGEST_WAIT_S = 1.0
+_WAIT_SHARE = 0.1
 
 
 def fork_pipe_server(root: str, loop: Loop) -> pipe_server.PipeServer:
@@ -73,8 +78,11 @@ class OutputPipe:
         is_congested: Callable[[], bool] = lambda: False,
     ) -> None:
         pipes.hold(fd)
-        self._loop, self._fd, self._channel = loop, fd, pipes.channels[fd]
-        self._take, self._is_congested = take, is_congested
+        self._loop = loop
+        self._fd = fd
+        self._channel = pipes.channels[fd]
+        self._take = take
+        self._is_congested = is_congested
         self._is_asking = False
         #: Whether the pipe has changed since the last request.
         self._has_changed = False
@@ -82,6 +90,7 @@ class OutputPipe:
         self._recheck_s = _FIRST_RECHECK_S
         #: Set between `finish` and its end.
         self._done: Callable[[], None] | None = None
+        #: How many of the bytes that were in the pipe at `finish` have yet to be offered.
         self._remaining: int | None = None
         os.set_blocking(fd, False)
         loop.watch(fd, self._on_change, EDGE_READ)
@@ -89,12 +98,14 @@ class OutputPipe:
 
     def _on_change(self, events: int) -> None:
         if events & select.EPOLLIN:
-            self._has_changed, self._recheck_s = True, _FIRST_RECHECK_S
+            self._has_changed = True
+            self._recheck_s = _FIRST_RECHECK_S
             self._ask()
 
     def _ask(self, consumed: int = 0) -> None:
         if not self._is_asking:
-            self._is_asking, self._has_changed = True, False
+            self._is_asking = True
+            self._has_changed = False
             try:
                 pipe_server.request(self._channel, pipe_server.peek, consumed)
             except ConnectionError:

@@ -26,7 +26,9 @@ _MEMORY_BYTES_MAX = 1 << 60
 
 def check_group(group: object) -> str:
     """Returns a valid path of a group, or "" for no group."""
-    if not isinstance(group, str) or (group and not all(part.startswith(GROUP_PREFIX) for part in group.split("/"))):
+    if group == "":
+        return ""
+    if not isinstance(group, str) or not all(part.startswith(GROUP_PREFIX) for part in group.split("/")):
         raise InvalidConfig("group", f"must be a path whose parts start with {GROUP_PREFIX}")
     return group
 
@@ -67,7 +69,8 @@ class QuotaGroups:
 
     def helper_paths(self, group: str) -> list[str]:
         """Returns the directories that a process joins to have its memory charged to a group."""
-        if not (path := self.prepare(group)):
+        path = self.prepare(group)
+        if not path:
             return []
         self._cgroups.create(path + _HELPERS)
         return self._cgroups.memory_paths(path + _HELPERS)

@@ -51,7 +51,9 @@ def recover(supervisor: Supervisor, execs: Execs) -> None:
     for (pid, start), (status, when) in exits.items():
         supervisor.apply_exit(pid, start, status, when)
     alive = supervisor.alive()
-    for partner_id in {each.partner for each in alive} - {"", *(each.id for each in alive)}:
+    # A partner may have exited before its sharers were adopted.
+    partner_ids = {each.partner for each in alive if each.partner}
+    for partner_id in partner_ids - {each.id for each in alive}:
         supervisor.kill_sharers(partner_id)
     _drop_stale(supervisor)
     _remove_stale_cgroups(supervisor)
@@ -72,7 +74,10 @@ def _adopt(supervisor: Supervisor, container: Container, exits: dict[tuple[int, 
         for pid, start, status, when in supervisor.journal.read():
             exits[(pid, start)] = (status, when)
         exited = exits.get((container.pid, container.start_time))
-        supervisor.on_exit(container, *(exited or (_pidfd_exit_code(pidfd), unix_ms())))
+        if exited is not None:
+            supervisor.on_exit(container, *exited)
+        else:
+            supervisor.on_exit(container, _pidfd_exit_code(pidfd), unix_ms())
         close_all([pidfd])
         return
     container.pidfd = pidfd
@@ -164,7 +169,8 @@ def _reopen_pipes(supervisor: Supervisor, container: Container, inodes: list[int
             try:
                 held = os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)  # the container may replace it
                 status = os.fstat(held)
-                if stat.S_ISFIFO(status.st_mode) and status.st_ino in inodes and status.st_ino not in found:
+                is_missing = status.st_ino in inodes and status.st_ino not in found
+                if is_missing and stat.S_ISFIFO(status.st_mode):
                     found[status.st_ino] = os.open(f"/proc/self/fd/{held}", mode | os.O_NONBLOCK | os.O_CLOEXEC)
             except OSError:
                 continue
@@ -200,9 +206,8 @@ def _watch_orphan(supervisor: Supervisor, container: Container) -> None:
 
     def on_exit(_events: int) -> None:
         status = _zombie_status(container.pid)
-        supervisor.on_exit(
-            container, _pidfd_exit_code(pidfd) if status is None else os.waitstatus_to_exitcode(status), unix_ms()
-        )
+        code = _pidfd_exit_code(pidfd) if status is None else os.waitstatus_to_exitcode(status)
+        supervisor.on_exit(container, code, unix_ms())
 
     supervisor.loop.watch(pidfd, on_exit)
 

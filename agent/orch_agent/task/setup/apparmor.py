@@ -73,7 +73,8 @@ def _load_default() -> str:
     """Loads or replaces the default profile; returns an error message or an empty string."""
     if in_user_namespace():
         return "a rootless node cannot load profiles"
-    if (parser := find_parser()) is None:
+    parser = find_parser()
+    if parser is None:
         return "apparmor_parser is missing; install the apparmor package"
     try:
         result = subprocess.run(
@@ -104,15 +105,20 @@ class AppArmor:
             TaskFailure: the task names a profile that this node cannot apply.
         """
         name = privileges.apparmor
-        if name == "unconfined" or (privileges.privileged and not name):
+        is_unconfined_by_default = privileges.privileged and not name
+        if name == "unconfined" or is_unconfined_by_default:
             return ""
         if not self._is_enabled:
             problem = "this node's kernel runs without AppArmor; enable it, or remove the option from security_opt"
+        elif name in ("", APPARMOR_PROFILE):
+            problem = self._ensure_default()
         else:
-            problem = self._ensure_default() if name in ("", APPARMOR_PROFILE) else ""
-        if problem and name:
+            return name  # the runtime fails the start if it is not loaded
+        if not problem:
+            return APPARMOR_PROFILE
+        if name:
             raise TaskFailure(f"cannot apply the AppArmor profile {name}: {problem}", types.FAILURE_REASON_START)
-        return "" if problem else name or APPARMOR_PROFILE
+        return ""  # a task that names no profile also runs on a node without AppArmor
 
     def _ensure_default(self) -> str:
         with self._lock:

@@ -100,21 +100,26 @@ def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool
         path = _resolve(source, policy.teams)
         if owner:
             _check_team_path(source, path, owner, policy.teams, read_only=read_only)
+        # A rule may name a link too, so the real paths are compared.
         denied = [kind + os.path.realpath(item) for kind, item in map(split_path, policy.denied) if item]
     except OSError as error:
         raise BindRefused(f"the bind source {source}, which changed while it was checked") from error
     privilege = bind_privilege(path, read_only=read_only)
     if first_denied(denied, [privilege]):
         raise BindRefused(f"{privilege}; {HOW_TO_LIFT}")
-    # The operator may have made /data a link to a home directory. No container can have done that.
+    # The operator may have made /data a link to a home directory. No container can have resolved that.
     is_operators_link = not owner and path == _with_real_top(source)
-    if amounts_to_root(privilege) and not amounts_to_root(BIND + source) and not is_operators_link:
+    link_adds_root = amounts_to_root(privilege) and not amounts_to_root(BIND + source)
+    if link_adds_root and not is_operators_link:
         raise BindRefused(f"{source}: a symbolic link leads to {path}, a system path; mount the target directly")
     # Only a mount that is known to amount to root reaches orch's own files.
     if amounts_to_root(requested) and not read_only:
         return BindSource(path, may_write=True)
     own = _own_parts(path, policy.daemon_dirs, read_only=read_only)
-    if own and (not read_only or path in own) and not amounts_to_root(requested):
+    # A read-only mount of a directory above orch's own is allowed, with those masked.
+    can_hide_own = read_only and path not in own
+    exposes_own = bool(own) and not can_hide_own
+    if exposes_own and not amounts_to_root(requested):
         raise BindRefused(f"{privilege}, which exposes orch's own files; mount another directory")
     hidden = tuple(os.path.relpath(part, path) for part in own if part != path)
     is_data = not own and not amounts_to_root(BIND + path)
@@ -131,27 +136,28 @@ def _with_real_top(source: str) -> str:
 def _resolve(source: str, teams: TeamsByName) -> str:
     """Returns a path without links. A link in a directory that a team can write to must not lead out of that."""
     writable = [directory for team in teams.values() for directory in _writable_directories(team)]
-    done, names, links = "/", list(Path(source).parts), 0
+    resolved = "/"
+    names = list(Path(source).parts)
+    links = 0
     entered: set[str] = set()
     while names:
-        step = Path(normal_path(str(Path(done, names.pop(0)))))
+        step = Path(normal_path(str(Path(resolved, names.pop(0)))))
         if links < _MAX_LINKS and os.path.islink(step):  # noqa: PTH114 - never raises
-            entered.update(directory for directory in writable if is_below(done, directory))
+            entered.update(directory for directory in writable if is_below(resolved, directory))
             names[:0] = step.readlink().parts
             links += 1
         else:
-            done = str(step)
+            resolved = str(step)
     for directory in sorted(entered):
-        if not is_below(done, directory):
+        if not is_below(resolved, directory):
             raise BindRefused(f"{source}: a symbolic link leads out of {directory}; mount the target directly")
-    return done
+    return resolved
 
 
 def _check_team_path(source: str, path: str, owner: str, teams: TeamsByName, *, read_only: bool) -> None:
     """Checks that a resolved path is still in the team's directory, which may be a link, and in no other team's."""
-    allowed = [
-        item for item, writes in directories_of(teams[owner]) if is_below(source, item) and (writes or read_only)
-    ]
+    usable = [directory for directory, is_writable in directories_of(teams[owner]) if is_writable or read_only]
+    allowed = [directory for directory in usable if is_below(source, directory)]
     if not any(is_below(path, _resolve(directory, teams)) for directory in allowed):
         raise BindRefused(f"{source}: a symbolic link leads out of {allowed[0]}; mount the target directly")
     others = (team for team in teams.values() if team.name != owner)
@@ -169,12 +175,15 @@ def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> l
     """Returns the parts of orch's directories that mounting `path` exposes. Its code may be read."""
     directories = list(daemon_dirs)
     if not read_only:
-        directories += [sys.prefix, site.getusersitepackages()] if site.ENABLE_USER_SITE else [sys.prefix]
-    return [
-        max(path, directory, key=len)
-        for directory in map(os.path.realpath, directories)
-        if paths_overlap(path, directory) and not is_below(path, f"{directory}/binds")
-    ]
+        directories.append(sys.prefix)
+        if site.ENABLE_USER_SITE:
+            directories.append(site.getusersitepackages())
+    parts = []
+    for directory in map(os.path.realpath, directories):
+        if paths_overlap(path, directory) and not is_below(path, f"{directory}/binds"):
+            inner = max(path, directory, key=len)
+            parts.append(inner)
+    return parts
 
 
 def bind_mount(mount: types.Mount, source: BindSource, target: str, *, is_on_only_node: bool = False) -> Mount:

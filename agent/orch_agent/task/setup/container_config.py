@@ -88,7 +88,9 @@ def container_config(
 
 def pids_limit(limits: types.Limits) -> int:
     """Returns the maximum number of processes in a task, or -1 for no limit."""
-    return (limits.pids or -1) if limits.HasField("pids") else defaults.PIDS_LIMIT
+    if not limits.HasField("pids"):
+        return defaults.PIDS_LIMIT
+    return limits.pids or -1
 
 
 def capabilities(added: Sequence[str], dropped: Sequence[str], *, raw_sockets: bool = True) -> list[str]:
@@ -105,8 +107,12 @@ def capabilities(added: Sequence[str], dropped: Sequence[str], *, raw_sockets: b
 def _chosen_capabilities(default: tuple[str, ...], added: tuple[str, ...], dropped: tuple[str, ...]) -> tuple[str, ...]:
     add = {_capability(name) for name in added}
     drop = {_capability(name) for name in dropped}
-    base = set() if "ALL" in drop else set(default)
-    chosen = set(NUMBERS) - drop if "ALL" in add else (base - drop) | add
+    if "ALL" in add:
+        chosen = set(NUMBERS) - drop
+    elif "ALL" in drop:
+        chosen = add
+    else:
+        chosen = (set(default) - drop) | add
     return tuple(sorted(chosen, key=lambda name: NUMBERS[name]))
 
 
@@ -197,7 +203,9 @@ def _cpu_limits(limits: types.Limits, reservations: types.Resources) -> LimitsPl
 def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
     """Returns the user to resolve inside the container, or None for root. As in Docker, either part may be empty."""
     user = (spec.user or image.user).removesuffix(":")
-    return f"0{user}" if user.startswith(":") else user or None
+    if user.startswith(":"):
+        return f"0{user}"
+    return user or None
 
 
 def _sysctls(spec: specs.ContainerSpec, *, shares_network: bool) -> dict[str, str]:
@@ -257,13 +265,18 @@ def log_options(task: objects.Task, path: Path) -> LogOptions | None:
         limits = log_limits(task.spec.log_driver)
     except ValueError as error:
         raise TaskFailure(str(error), types.FAILURE_REASON_START) from error
+    if not limits:
+        return None
+    max_bytes, max_files = limits
     journal = _journal_fields(task) if task.spec.log_driver.name == "journald" else None
-    return LogOptions(path=str(path), max_bytes=limits[0], max_files=limits[1], journal=journal) if limits else None
+    return LogOptions(path=str(path), max_bytes=max_bytes, max_files=max_files, journal=journal)
 
 
 def _journal_fields(task: objects.Task) -> dict[str, str]:
     """Returns the fields of Docker's journald driver, and orch's own."""
-    full_id, name, image = container_id(task), task_name(task), task.spec.container.image
+    full_id = container_id(task)
+    name = task_name(task)
+    image = task.spec.container.image
     values = {"ID": short_id(full_id), "FullID": full_id, "Name": name, "ImageName": image, "DaemonName": "orch"}
     tag = expand_tag(task.spec.log_driver.options.get("tag", ""), values)
     fields = {

@@ -25,7 +25,8 @@ def apply_devices(config: ContainerConfig, task: Task, catalogue: Catalogue) -> 
         TaskFailure: the node no longer has the devices that the task was given.
     """
     requests = task.spec.container.device_requests
-    if not requests or (awaits_start(task) and not task.assigned_devices):
+    awaits_devices = awaits_start(task) and not task.assigned_devices
+    if not requests or awaits_devices:
         return {}
     # Only the requests were checked, so a task gets nothing that they do not cover.
     devices, reason = claim(requests, [each for each in catalogue.devices if each in task.assigned_devices])

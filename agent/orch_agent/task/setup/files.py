@@ -82,7 +82,8 @@ def resolv_conf(task: objects.Task, host_text: str) -> str:
     if on_host and not spec.dns.ByteSize():
         return host_text
     search = list(spec.dns.search) or _last_line(host_text, "search") or _last_line(host_text, "domain")
-    servers, options = ["127.0.0.11"], " ".join(spec.dns.options).split()
+    servers = ["127.0.0.11"]
+    options = " ".join(spec.dns.options).split()
     if on_host:
         servers = list(spec.dns.nameservers) or list(parse_resolv_conf(host_text))
         options = options or _host_options(host_text)
@@ -92,20 +93,28 @@ def resolv_conf(task: objects.Task, host_text: str) -> str:
             options.append("ndots:0")
     lines = [f"search {' '.join(search)}"] if search and search != ["."] else []
     lines += [f"nameserver {server}" for server in servers]
-    lines += [f"options {' '.join(options)}"] if options else []
+    if options:
+        lines.append(f"options {' '.join(options)}")
     return "\n".join(lines) + "\n"
 
 
 def _host_options(text: str) -> list[str]:
     """Returns the options of a resolv.conf(5). Unlike other settings, they add up."""
-    lines = (re.split("[#;]", line)[0].split() for line in text.splitlines())
-    return [option for words in lines if words[:1] == ["options"] for option in words[1:]]
+    options = []
+    for line in text.splitlines():
+        words = re.split("[#;]", line)[0].split()
+        if words and words[0] == "options":
+            options += words[1:]
+    return options
 
 
 def _last_line(text: str, key: str) -> list[str]:
     """Returns the values of a resolv.conf(5) setting. Its last occurrence wins."""
-    found = [words[1:] for line in text.splitlines() if (words := line.split()) and words[0] == key]
-    return found[-1] if found else []
+    for line in reversed(text.splitlines()):
+        words = line.split()
+        if words and words[0] == key:
+            return words[1:]
+    return []
 
 
 def write_task_files(
@@ -134,7 +143,9 @@ def write_task_files(
         path = directory / name
         path.write_text(text, encoding="utf-8")
         path.chmod(0o644)
-        binds.append(BindFile(path, f"/etc/{name}", read_only=len(text.encode()) > COPIED_FILES_BYTES // 4))
+        # A writable file is a private copy, and the three copies share a small tmpfs.
+        is_too_large_to_copy = len(text.encode()) > COPIED_FILES_BYTES // 4
+        binds.append(BindFile(path, f"/etc/{name}", read_only=is_too_large_to_copy))
     contents = FileRenderer(task, node, secrets, configs)
     for position, reference in enumerate(task.spec.container.secrets):
         secret = secrets.get(reference.secret_id)
@@ -163,11 +174,13 @@ def secret_variables(
     """
     if not task.spec.container.secret_env:
         return []
-    contents, entries = FileRenderer(task, node, secrets, configs), []
+    contents = FileRenderer(task, node, secrets, configs)
+    entries = []
     for use in task.spec.container.secret_env:
         if use.secret_id not in secrets:
             raise _missing("secret", use.secret_name)
-        if problem := data_problem(use, data := contents.render(secrets[use.secret_id])):
+        data = contents.render(secrets[use.secret_id])
+        if problem := data_problem(use, data):
             raise TaskFailure(problem, types.FAILURE_REASON_DEPENDENCY)
         entries.append(f"{use.variable}={variable_value(data)}")
     return entries

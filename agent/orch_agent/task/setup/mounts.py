@@ -78,7 +78,8 @@ async def mount_volumes(
         target = os.path.normpath(expand(mount.target, task, node))  # noqa: ASYNC240 - no I/O
         name = expand(mount.source, task, node) or anonymous_name(container_key(task), target)
         try:
-            mounted[mount.target] = point = await points.mount_volume(task.id, name, file_system)
+            point = await points.mount_volume(task.id, name, file_system)
+            mounted[mount.target] = point
             if mount.volume.subpath:
                 await points.check_subpath(point, mount.volume.subpath)
             elif not mount.volume.no_copy:
@@ -187,10 +188,13 @@ def _volume(
     has_quota: bool,
     point: Path | None = None,
 ) -> Mount:
-    labels = {**mount.volume.labels, **({} if mount.source else {ANONYMOUS_LABEL: ""})}
+    labels = dict(mount.volume.labels)
+    if not mount.source:
+        labels[ANONYMOUS_LABEL] = ""
+    # The anonymous volumes of a service are removed with their task.
     is_kept = bool(mount.source) or is_standalone(task)
     if creator_key(name):
-        labels.pop(TEAM_LABEL, None)
+        labels.pop(TEAM_LABEL, None)  # it decides whose quota counts the volume, so a spec must not set it
         if is_kept and task.team:
             labels[TEAM_LABEL] = task.team
         if is_kept and has_quota:
@@ -201,7 +205,7 @@ def _volume(
             labels=labels,
             image_layers=lower_dirs,
             image_path=target,
-            nocopy=mount.volume.no_copy or point is not None,
+            nocopy=mount.volume.no_copy or point is not None,  # `mount_volumes` has dealt with that one
             durable=is_kept,
         )
     except VolumeError as error:

@@ -35,8 +35,10 @@ def join_partner(task: Task, owner: Task, directory: Path, partner_pid: int) -> 
         TaskFailure: the partner's files cannot be read, or a tunnel cannot be kept.
     """
     addresses = [address.partition("/")[0] for each in owner.networks for address in each.addresses]
+    if not addresses:
+        addresses = [OWN_NAME_ADDRESS]
     own_name = (directory / "hostname").read_bytes()
-    own_entry = b"\n" + b"".join(f"{address}\t".encode() + own_name for address in addresses or [OWN_NAME_ADDRESS])
+    own_entry = b"\n" + b"".join(f"{address}\t".encode() + own_name for address in addresses)
     for name, suffix in (("resolv.conf", b""), ("hosts", own_entry)):
         what = f"cannot read /etc/{name} of {partner_of(task.spec)}"
         try:
@@ -61,7 +63,9 @@ def keep_tunnels(task: Task, partner_pid: int) -> None:
     namespace = _namespace_of(task, partner_pid)
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has exited
-            for descriptor in (process / "fd").iterdir() if (process / "ns/net").readlink() == namespace else ():
+            if (process / "ns/net").readlink() != namespace:
+                continue
+            for descriptor in (process / "fd").iterdir():
                 with suppress(OSError):  # it was closed
                     if descriptor.readlink().name == "tun":
                         _persist(task, int(process.name), int(descriptor.name))
@@ -78,9 +82,12 @@ def _namespace_of(task: Task, partner_pid: int) -> Path:
 def _persist(task: Task, pid: int, number: int) -> None:
     try:
         with ExitStack() as stack:
-            stack.callback(os.close, pidfd := pidfd_open(pid))
-            stack.callback(os.close, device := pidfd_getfd(pidfd, number))
-            if stat.S_ISCHR((found := os.fstat(device)).st_mode) and found.st_rdev == _TUN:
+            pidfd = pidfd_open(pid)
+            stack.callback(os.close, pidfd)
+            device = pidfd_getfd(pidfd, number)
+            stack.callback(os.close, device)
+            found = os.fstat(device)
+            if stat.S_ISCHR(found.st_mode) and found.st_rdev == _TUN:
                 fcntl.ioctl(device, _TUNSETPERSIST, 1)
     except OSError as error:
         if error.errno not in _NO_TUNNEL:

@@ -37,6 +37,7 @@ def check_policy(task: objects.Task, policy: NodePolicy, node: NodeFacts) -> dic
         TaskFailure: the policy denies a privilege, or the task uses settings from a newer version.
     """
     spec = task.spec.container
+    # Binds are checked below, once their placeholders and links are resolved.
     required = [
         privilege
         for privilege in privileges.required_by_task(task)

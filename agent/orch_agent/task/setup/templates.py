@@ -34,7 +34,7 @@ class FileRenderer:
         self._values: dict[str, dict[str, str]] = {
             "fact": facts_of(task, node),
             "label": dict(task.service_labels),
-            "env": dict(entry.partition("=")[::2] for entry in (expand(variable, task, node) for variable in spec.env)),
+            "env": _variables(task, node),
             "secret": {
                 _file_name(use.file.path or use.secret_name): _text(secrets[use.secret_id].spec.data)
                 for use in spec.secrets
@@ -86,6 +86,14 @@ class FileRenderer:
                 f"{name}: unknown placeholder {error}; this node may need an upgrade",
                 types.FAILURE_REASON_DEPENDENCY,
             ) from error
+
+
+def _variables(task: objects.Task, node: NodeFacts) -> dict[str, str]:
+    variables = {}
+    for entry in task.spec.container.env:
+        name, _, value = expand(entry, task, node).partition("=")
+        variables[name] = value
+    return variables
 
 
 def _check_total(name: str, total: int, limit: int, unit: str) -> None:

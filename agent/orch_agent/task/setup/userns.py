@@ -26,7 +26,8 @@ def id_shift(task: objects.Task, *, by_default: bool) -> IdShift | None:
     mode = spec.namespaces.user
     if spec.privileges.privileged and mode == "private":
         raise TaskFailure("a privileged task cannot have a user namespace; remove userns", types.FAILURE_REASON_START)
-    if spec.privileges.privileged or mode == "host" or not (mode or by_default):
+    is_wanted = mode != "host" if mode else by_default
+    if spec.privileges.privileged or not is_wanted:
         return None
     # A rootless node has no IDs to spare, and its root is already unprivileged on the host.
     return None if in_user_namespace() else IdShift.for_task(task.id)
