@@ -14,6 +14,7 @@ from orch_manager.control_loops.orchestrator import focus, handover, jobs, rolli
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.loop import Orchestrator, _Nodes
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
+from orch_manager.control_loops.orchestrator.waits import DependencyWaits
 from orch_manager.state import task_states
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.modes import is_global, is_job
@@ -260,15 +261,15 @@ def compare_with_all_tasks(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object
             results.append((decide(context), decide(whole)))
         return context
 
-    def dependency(self: Orchestrator, transaction: Transaction, name: str) -> object:
-        found = [kept(orchestrator, transaction, name) for orchestrator in (self, Orchestrator())]
+    def dependency(self: DependencyWaits, transaction: Transaction, name: str) -> object:
+        found = [kept(waits, transaction, name) for waits in (self, DependencyWaits())]
         groups = [(slots.failed, slots.ready, slots.available) for _, slots in filter(None, found)]
         states = [(set(failed), *({*by[key]} for by in rest for key in range(4))) for failed, *rest in groups]
         results.append((states[:1], states[1:]))
         return found[0]
 
-    kept = Orchestrator._dependency
-    monkeypatch.setattr(Orchestrator, "_dependency", dependency)
+    kept = DependencyWaits._dependency
+    monkeypatch.setattr(DependencyWaits, "_dependency", dependency)
     monkeypatch.setattr(Orchestrator, "_context", checked)
     return results
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
-from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import has_lost_its_copy
@@ -69,7 +69,7 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
         is_current = task.spec_version == serving_service(service).spec_version or service.update_status.state in PAUSED
         is_current |= has_canary(service) and task.spec_version == service.previous.spec_version
     context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
-    return is_current and not eviction_reason(task, context)[0]
+    return is_current and not eviction_of(task, context).reason
 
 
 def _follows(other: Task, task: Task) -> bool:

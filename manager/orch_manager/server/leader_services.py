@@ -116,10 +116,9 @@ class LeaderServices:
             Autoscaler(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms),
             requests,
             Orchestrator(
-                self._metrics.task_failed,
+                self._metrics,
                 leader_for_ms,
                 ids=self._ids,
-                on_removal=self._metrics.service_removed,
                 awaits_reports=requests.awaits_reports,
                 silence_s=lambda node_id: self._registry.liveness.silence_s(node_id, self._clock.monotonic_s()),
             ),

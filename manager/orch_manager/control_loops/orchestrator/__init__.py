@@ -1,6 +1,8 @@
 """Reconciles services: maintains the desired number of tasks, updates them, and replaces those that exit.
 
-`slots` decides which tasks a service needs, `orch_model.services.restart` when a task is replaced, and `rolling_update`
-which slots are updated next. `jobs` handles the job modes instead. All of them are pure; `loop` applies their
-decisions.
+`loop` gives a `turn` to each service that a change affects, and `focus` chooses the tasks to look at. `reconcilers`
+then takes the pure decisions for that kind of service, and `writes` stores them:
+
+- `slots` decides which tasks a service needs, and `rolling_update` which slots are updated next.
+- `jobs`, `schedules`, `pods` and `standalone` decide for the other kinds.
 """

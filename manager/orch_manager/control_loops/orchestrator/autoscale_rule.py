@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_model.bounds.kinds import as_duration
 from orch_model.services.autoscale import calm_period_ms, clamped, cpu_basis, tolerance
@@ -27,6 +27,13 @@ class Sample:
     doubt: str = ""
 
 
+class Need(NamedTuple):
+    """A replica count, and when it was last needed."""
+
+    replicas: int
+    at_s: float
+
+
 @dataclass(frozen=True, slots=True)
 class Decision:
     """A replica count with its reason, and what the next decision needs to know."""
@@ -36,24 +43,28 @@ class Decision:
     #: The samples of the last `WINDOW_S`.
     samples: tuple[Sample, ...] = ()
     #: Each count that was needed in the calm period, with the last time. The first is the highest and the oldest.
-    needs: tuple[tuple[int, float], ...] = ()
+    needs: tuple[Need, ...] = ()
     #: Since when `max` has not been enough.
     short_since_s: float = math.inf
 
 
 def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision:
     """Grows to the count that meets the target, and shrinks to the highest count that the calm period needed."""
-    config, count, now_s = spec.autoscale, spec.mode.replicated.replicas, sample.at_s
+    config = spec.autoscale
+    count = spec.mode.replicated.replicas
+    now_s = sample.at_s
     if last is None or last.replicas != count:  # a count of unknown origin was needed just now
-        last = Decision(count, needs=((count, now_s),))
+        last = Decision(count, needs=(Need(count, now_s),))
     samples = (*(each for each in last.samples if each.at_s > now_s - WINDOW_S), sample)
     load = fmean(each.load for each in samples) if config.cpu_share else sample.load  # rates are averages already
     doubt = next((each.doubt for each in reversed(samples) if each.doubt), "")
     is_on_target = abs(load / count - 1) <= tolerance(config)
-    need = max(count if is_on_target else math.ceil(round(load, 6)), count if doubt else 0)
+    need = count if is_on_target else math.ceil(round(load, 6))
+    need = max(need, count if doubt else 0)  # the real load may be higher, so a doubt removes no replica
     calm_ms = calm_period_ms(config)
-    needs = (*(each for each in last.needs if each[0] > need and each[1] > now_s - calm_ms / 1000), (need, now_s))
-    replicas = clamped(config, need if need > count else min(count, needs[0][0]))
+    higher = [each for each in last.needs if each.replicas > need and each.at_s > now_s - calm_ms / 1000]
+    needs = (*higher, Need(need, now_s))
+    replicas = clamped(config, need if need > count else min(count, needs[0].replicas))
     if not config.min_replicas <= count <= config.max_replicas:
         why = "the count was outside min and max"
     elif replicas != count:
@@ -67,7 +78,8 @@ def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision
     elif count == config.min_replicas:
         why = f"min is {count}"
     else:
-        left_ms = calm_ms - round(now_s - max(at_s for each, at_s in needs if each >= count)) * 1000
+        last_needed_s = max(each.at_s for each in needs if each.replicas >= count)
+        left_ms = calm_ms - round(now_s - last_needed_s) * 1000
         why = f"fewer replicas would do, and the calm period ends in {as_duration(max(1000, left_ms))}"
     short_since_s = min(last.short_since_s, now_s) if need > config.max_replicas else math.inf
     return Decision(replicas, f"{_usage(spec, load / count)}; {why}", samples, needs, short_since_s)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -21,7 +21,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.services.autoscale import calm_period_ms, cpu_basis, set_autoscaled
 from orch_model.services.releases import UNFINISHED
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import HEALTH_STATE_UNHEALTHY
 
 #: A task counts for at most this many targets, so one that spins, or whose node lies, adds one replica at most.
@@ -55,7 +55,8 @@ class Autoscaler:
         """Forgets the samples of a service whose settings have changed."""
         if isinstance(new, Service) and _is_active(new):
             if object_id not in self._last or (isinstance(old, Service) and old.spec.autoscale != new.spec.autoscale):
-                self._last[object_id], self._due_s = None, self._clock.monotonic_s()
+                self._last[object_id] = None
+                self._due_s = self._clock.monotonic_s()
         elif kind is Service:
             self._last.pop(object_id, None)
 
@@ -77,15 +78,18 @@ class Autoscaler:
         since_s = now_s - max(WINDOW_S, defaults.HEARTBEAT_GRACE_PERIODS * self._heartbeat_period_ms() / 1000)
         routed = [service for service in services if service.spec.autoscale.requests_per_second]
         rates: dict[str, float] = defaultdict(float)
-        for route in self._traffic.routes(routed) if routed else ():
-            rates[route.service_id] += route.total.requests_per_second
-        nodes = filter(task_states.node_is_up, ingress_nodes(transaction) if routed else ())
+        nodes: Iterable[Node] = ()
+        if routed:
+            for route in self._traffic.routes(routed):
+                rates[route.service_id] += route.total.requests_per_second
+            nodes = filter(task_states.node_is_up, ingress_nodes(transaction))
         is_counted = self._traffic.reported_until_s(nodes) >= since_s
 
         def scale(service: Service) -> None:
             tasks = [task for task in transaction.find(Task, service_id=service.id) if task.node_id]
             if target := service.spec.autoscale.requests_per_second:
-                load, gap = rates[service.id] / target, "" if is_counted else _UNREPORTED
+                load = rates[service.id] / target
+                gap = "" if is_counted else _UNREPORTED
             else:
                 load, gap = self._cpu_load(service, tasks, since_s, transaction.now_unix_ms)
             sample = Sample(now_s, load, _doubt(serving_service(service), tasks) or gap)
@@ -101,7 +105,8 @@ class Autoscaler:
 
     def _cpu_load(self, service: Service, tasks: list[Task], since_s: float, now_ms: int) -> tuple[float, str]:
         """Returns the load of the tasks that count, and why others do not."""
-        load, gap = 0.0, ""
+        load = 0.0
+        gap = ""
         for task in filter(task_states.is_serving, tasks):
             warm_up_ms = max(defaults.AUTOSCALE_WARM_UP_MS, task.spec.container.healthcheck.start_period_ms)
             if now_ms - task.running_since_unix_ms < warm_up_ms:  # or the cost of each start would call for another
@@ -132,10 +137,11 @@ def _doubt(service: Service, placed: list[Task]) -> str:
 
 def _write(transaction: Transaction, service: Service, decision: Decision, now_s: float) -> None:
     """Stores a new count, and whether `max` has been too low for a calm period or enough for as long."""
-    config, edited = service.spec.autoscale, copy_of(service)
+    config = service.spec.autoscale
+    edited = copy_of(service)
     status = edited.autoscale
     set_autoscaled(edited, decision.replicas, decision.reason)
-    is_enough = decision.needs[0][0] <= config.max_replicas and not any(each.doubt for each in decision.samples)
+    is_enough = decision.needs[0].replicas <= config.max_replicas and not any(each.doubt for each in decision.samples)
     if now_s - decision.short_since_s >= calm_period_ms(config) / 1000:
         status.short_since_unix_ms = status.short_since_unix_ms or transaction.now_unix_ms - calm_period_ms(config)
     elif status.short_since_unix_ms and is_enough:

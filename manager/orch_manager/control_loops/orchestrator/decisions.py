@@ -97,6 +97,20 @@ class Decisions:
         """Requests another reconciliation no later than `at_ms`."""
         self.wake_ms = at_ms if self.wake_ms is None else min(self.wake_ms, at_ms)
 
+    def stop(self, task: Task, reason: str) -> None:
+        """Shuts a task down."""
+        self.actions.append(SetDesired(task, task_states.SHUTDOWN, reason))
+
+    def extend(self, other: Decisions) -> None:
+        """Adds the actions and the timer of other decisions."""
+        self.actions += other.actions
+        if other.wake_ms is not None:
+            self.wake_at(other.wake_ms)
+
+    def filled_slots(self) -> set[Slot]:
+        """Returns the slots that get a new task."""
+        return {action.slot for action in self.actions if isinstance(action, Create)}
+
     def for_stable_revision(self) -> Decisions:
         """Returns the same decisions, whose new tasks get the previous revision."""
         actions = [replace(action, is_stable=True) if isinstance(action, Create) else action for action in self.actions]

@@ -1,16 +1,22 @@
-"""Narrows the decisions about a service to the slots that may need one, so that their cost does not grow with its size.
+"""Narrows the decisions about a service to the slots that may need one.
 
-A slot is at rest if it has one live task, on a node where that can stay, and `slots.decide` has no action or timer for
-it. It is left out of the context until one of its tasks or its node changes. Slots at rest are either done, or queued:
-they wait for their turn in an update, or for their task to come up and last. The context keeps the first few queued
-slots, which provide the next batch and the timers, and one that is done, which shows that the service still serves.
+When one task of 10,000 changes, reading them all again would make every status report as costly as a deploy. So the
+decisions see a sample, and only count the other slots. This is purely an optimisation: the sample must lead to the
+same decisions as all tasks, which tests/simulation/test_scale_loops.py checks. In doubt, the decisions get all tasks.
 
-The same goes for a job, whose slots are queued while they run and done when they have ended for good, and for an
-update that is paused or held at its canaries, whose queued slots serve the previous version.
+A slot is *at rest* if it has one live task, on a node where that can stay, and `slots.decide` has no action or timer
+for it. It keeps its `_Group` until one of its tasks or its node changes. The sample has:
+
+- every slot that is not at rest;
+- the first few queued slots, which provide an update's next batch and the timers;
+- one slot that is done, which shows that the service still serves.
+
+Of the slots at rest, a job's sample has only one that has failed, which the verdict needs.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -18,18 +24,19 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import rolling_update, stable_version
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
-from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import desired_replicas, is_eligible
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.releases.first_batch import monitored_until_ms
 from orch_manager.releases.slots import is_held
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
-from orch_model.services.job_completions import SlotState, current_run
+from orch_model.services.job_completions import JobSlot, SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone
 from orch_model.services.moves import is_moving
 from orch_model.services.pods import is_pod_release, partner_of
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
+from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.verdict import has_lasted
 from orch_proto.objects_pb2 import Service, Task
@@ -38,6 +45,24 @@ from orch_proto.objects_pb2 import Service, Task
 _QUEUED_SHOWN: Final = 8
 #: The fields of a service that decide whether a slot is at rest.
 _BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", "pending_delete", "is_skipped")
+
+_TasksOf = Callable[[Slot], Sequence[Task]]
+_Sample = dict[Slot, Sequence[Task]]
+
+
+class _Group(enum.Enum):
+    """What the decisions need to know about a slot."""
+
+    #: Not at rest, so every decision looks at it.
+    CHANGED = enum.auto()
+    #: It waits for its turn in an update, or for its task to come up and last. In a job, it runs.
+    QUEUED = enum.auto()
+    #: It works, and an update has nothing to do there. In a job, it has completed.
+    DONE = enum.auto()
+    #: A job's slot that has failed permanently.
+    FAILED = enum.auto()
+    #: It has nothing that could affect a decision, and is not counted.
+    FORGOTTEN = enum.auto()
 
 
 def can_focus(service: Service) -> bool:
@@ -62,7 +87,7 @@ class Focus:
         self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
-        #: A job's slots that are at rest after a failure. Its outcome depends on them.
+        #: A job's slots that are at rest, but have failed permanently or more than once. The verdict needs one.
         self._troubled: set[Slot] = set()
 
     @property
@@ -76,43 +101,58 @@ class Focus:
             group.discard(slot)
         self._changed.add(slot)
 
-    def narrow(self, context: ServiceContext, tasks_of: Callable[[Slot], Sequence[Task]]) -> ServiceContext | None:
-        """Adds the tasks that matter to a context without any. Returns None if the decisions need all tasks."""
-        service = context.service
-        file = self._file_job_slot if is_job(service) else self._file_slot
-        changed, self._changed = self._changed, set()
-        shown: dict[Slot, Sequence[Task]] = {}
+    def narrow(self, context: ServiceContext, tasks_of: _TasksOf) -> ServiceContext | None:
+        """Adds the sample to a context without tasks. Returns None if the decisions need all tasks."""
+        sample = self._sort_changed(context, tasks_of)
+        if is_job(context.service):
+            sample.update(_one_of(self._troubled, tasks_of))
+            done = len(self._done) - len(self._done.intersection(sample))
+            active = len(self._queued) - len(self._queued.intersection(sample))
+            return replace(self._with_sample(context, sample, done=done), resting_active=active)
+
+        sample.update(self._first_queued(context, tasks_of))
+        sample.update(_one_of(self._done, tasks_of))
+        narrowed = self._with_sample(context, sample, done=max(0, len(self._done) - 1))
+        if has_canary(context.service):  # until the promotion, the queued slots have the revision that they should
+            narrowed = replace(narrowed, resting_done=len(narrowed.resting))
+        return narrowed if self._is_enough(narrowed) else None
+
+    def _sort_changed(self, context: ServiceContext, tasks_of: _TasksOf) -> _Sample:
+        """Puts each slot that has changed into its group. Returns those that are not at rest."""
+        changed = self._changed
+        self._changed = set()
+        unsettled: _Sample = {}
+        for_job = is_job(context.service)
         for slot in changed:
             tasks = tasks_of(slot)
-            file(slot, tasks, context)
-            if slot in self._changed:
-                shown[slot] = tasks
-        if is_job(service):
-            shown.update({slot: tasks_of(slot) for slot in islice(self._troubled, 1)})
-            narrowed = self._with(context, shown, done=len(self._done) - len(self._done.intersection(shown)))
-            return replace(narrowed, resting_active=len(self._queued) - len(self._queued.intersection(shown)))
-        shown.update(self._first_queued(context, tasks_of))
-        shown.update({slot: tasks_of(slot) for slot in islice(self._done, 1)})
-        narrowed = self._with(context, shown, done=max(0, len(self._done) - 1))
-        if has_canary(service):
-            narrowed = replace(narrowed, resting_done=len(narrowed.resting))
-        return narrowed if self._is_enough(service, narrowed.tasks, len(narrowed.resting)) else None
+            keeps_failing = False
+            if for_job:
+                run = current_run(context.service, tasks).get(slot)
+                group = _group_in_job(slot, tasks, run, context)
+                keeps_failing = run is not None and run.task.restart_count > 1
+            else:
+                group = _group_in_service(slot, tasks, context, has_done=bool(self._done))
+            if group is _Group.CHANGED:
+                self._changed.add(slot)
+                unsettled[slot] = tasks
+                continue
+            if group is _Group.QUEUED:
+                self._queued.add(slot)
+            elif group is _Group.DONE:
+                self._done.add(slot)
+            if group is _Group.FAILED or keeps_failing:
+                self._troubled.add(slot)
+        return unsettled
 
-    def _first_queued(
-        self, context: ServiceContext, tasks_of: Callable[[Slot], Sequence[Task]]
-    ) -> dict[Slot, Sequence[Task]]:
-        """Returns the queued slots that the next decision may choose. On the way, it files those that have lasted."""
-        service, limit = context.service, _QUEUED_SHOWN
-        if service.update_status.state in ROLLING and not has_canary(service):
-            limit = 1  # beyond the next batch, one slot shows that the update has more to do
-        if has_canary(service):
-            limit += service.spec.canary.replicas
-        if service.update_status.state in ROLLING:
-            limit += rolling_update.batch_size(effective_config(service), outdated=len(self._queued), in_flight=0)
+    def _first_queued(self, context: ServiceContext, tasks_of: _TasksOf) -> _Sample:
+        """Returns the queued slots that the next decision may choose."""
+        service = context.service
+        limit = self._queued_needed(service)
         only_needs_time = service.update_status.state not in UNFINISHED
-        first: dict[Slot, Sequence[Task]] = {}
+        first: _Sample = {}
         for slot in sorted(self._queued):
             tasks = tasks_of(slot)
+            # No change announces that a task has lasted, so that is noticed here.
             if only_needs_time and has_lasted(_live(tasks)[0], service, context.now_ms):
                 self._queued.remove(slot)
                 self._done.add(slot)
@@ -122,93 +162,130 @@ class Focus:
                 break
         return first
 
-    def _with(self, context: ServiceContext, shown: dict[Slot, Sequence[Task]], *, done: int) -> ServiceContext:
-        tasks, nodes = [task for slot in sorted(shown) for task in shown[slot]], context.nodes
+    def _queued_needed(self, service: Service) -> int:
+        is_rolling = service.update_status.state in ROLLING
+        batch = 0
+        if is_rolling:
+            batch = rolling_update.batch_size(effective_config(service), outdated=len(self._queued), in_flight=0)
+        if has_canary(service):
+            return _QUEUED_SHOWN + service.spec.canary.replicas + batch
+        if is_rolling:
+            return batch + 1  # one more slot shows that the update has more to do
+        return _QUEUED_SHOWN
+
+    def _with_sample(self, context: ServiceContext, sample: _Sample, *, done: int) -> ServiceContext:
+        tasks = [task for slot in sorted(sample) for task in sample[slot]]
         resting = self._queued.union(self._done, self._troubled)
-        resting.difference_update(shown)
-        if is_global(context.service):
-            nodes = {key: node for key in map(str, shown) if (node := context.nodes.get(key))}
+        resting.difference_update(sample)
+        nodes = context.nodes
+        if is_global(context.service):  # a node whose task is left out would seem to need one
+            nodes = {key: node for key in map(str, sample) if (node := context.nodes.get(key))}
         return replace(context, tasks=tasks, nodes=nodes, resting=resting, resting_done=done)
 
-    def _is_enough(self, service: Service, tasks: Sequence[Task], resting: int) -> bool:
-        """Returns whether these tasks, and the number of other slots, lead to the same decisions as all tasks."""
-        live, state = _live(tasks), service.update_status.state
-        occupied = resting + len({task.slot for task in tasks if task.desired_state < task_states.REMOVE})
-        if not is_global(service) and occupied > desired_replicas(service):
+    def _is_enough(self, narrowed: ServiceContext) -> bool:
+        """Returns whether a sample leads to the same decisions as all tasks."""
+        service = narrowed.service
+        state = service.update_status.state
+        live = _live(narrowed.tasks)
+        occupied = {task.slot for task in narrowed.tasks if task.desired_state < task_states.REMOVE}
+        if not is_global(service) and len(occupied) + len(narrowed.resting) > desired_replicas(service):
             return False  # scaling down compares all slots
-        is_misplaced = any(task.spec.placement != service.spec.task.placement for task in live)
-        if is_misplaced and service.spec.task.placement.max_replicas_per_node:
+        has_old_placement = any(task.spec.placement != service.spec.task.placement for task in live)
+        if has_old_placement and service.spec.task.placement.max_replicas_per_node:
             return False  # so does a new limit on the replicas per node
-        if has_canary(service):  # additional canaries split the service in two
+        if has_canary(service):
+            # With fewer slots, the canaries may run in addition to them, which splits the service (`stable_version`).
             return is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in UNFINISHED:
             return bool(self._queued) or state in PAUSED  # otherwise the update may be complete
-        if is_misplaced or any(
-            task.spec_version != service.spec_version or task_states.limits_error(task) for task in live
-        ):
-            return False
-        return bool(self._done) or not (self._changed or state)  # it may matter whether any queued slot serves
-
-    def _file_slot(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> None:
-        """Puts a slot that has changed into its group. One that no longer counts is forgotten."""
-        live, is_node = _live(tasks), isinstance(slot, str)
-        if is_node and not _is_eligible_node(slot, context):
-            if live:
-                self._changed.add(slot)
-        elif len(live) == 1 and _can_rest(live[0], context):
-            self._group_of(live[0], tasks, context).add(slot)
-        elif is_node or (tasks and not _is_given_up(tasks, context.service)):
-            self._changed.add(slot)
-
-    def _file_job_slot(self, slot: Slot, tasks: Sequence[Task], context: ServiceContext) -> None:
-        """Does the same for a job. A slot with nothing but stopped tasks of earlier runs is as good as empty."""
-        service, live = context.service, _live(tasks)
-        run = current_run(service, tasks).get(slot)
-        if isinstance(slot, int) and slot > service.spec.mode.replicated_job.total_completions:
-            if tasks:
-                self._changed.add(slot)
-        elif run is None:
-            if _is_eligible_node(slot, context) or live or not all(map(task_states.is_stopped, tasks)):
-                self._changed.add(slot)
-        elif run.state is SlotState.ACTIVE and len(live) == 1 and _can_rest(run.task, context):
-            self._queued.add(slot)
-        elif run.state is SlotState.COMPLETED and not live:
-            self._done.add(slot)
-        elif run.state is SlotState.FAILED and not live:
-            self._troubled.add(slot)
-        else:
-            self._changed.add(slot)
-        if run and run.task.restart_count > 1 and slot not in self._changed:
-            self._troubled.add(slot)
-
-    def _group_of(self, task: Task, history: Sequence[Task], context: ServiceContext) -> set[Slot]:
-        service, config = context.service, effective_config(context.service)
-        version, is_placed = service.spec_version, task.spec.placement == service.spec.task.placement
-        has_failed = any(task_states.has_failed(other) and other.spec_version == version for other in history)
-        is_over = context.now_ms >= rolling_update.up_since_ms(task) + config.delay_ms
-        if _is_stopped(service):
-            return self._held_group_of(task, service) if task_states.is_serving(task) and is_over else self._changed
-        if service.update_status.state in ROLLING:
-            is_sound = task_states.is_serving(task) and not has_failed
-            if is_sound and (task.spec_version != version or not (is_placed or _may_stay(task, context))):
-                return self._queued
-            # A slot that is done tells the update that its first batch has passed.
-            has_passed = bool(self._done) or context.now_ms >= monitored_until_ms(task, service, context.heartbeats)
-            return self._done if is_sound and is_over and is_placed and has_passed else self._changed
-        if task.spec_version != version or not is_placed:
-            return self._changed
-        if has_lasted(task, service, context.now_ms):
-            return self._done
-        return self._changed if task.restart_count else self._queued
-
-    def _held_group_of(self, task: Task, service: Service) -> set[Slot]:
-        if belongs_to(task, service.previous) and task.spec_version != service.spec_version:
-            return self._queued
-        return self._changed if has_canary(service) else self._done
+        has_outdated = any(task.spec_version != service.spec_version or task_states.limits_error(task) for task in live)
+        if has_old_placement or has_outdated:
+            return False  # `rolling_update` replaces such tasks outside an update too, and measures all slots for that
+        is_only_starting = not self._changed and not state
+        return bool(self._done) or is_only_starting  # otherwise it may matter whether any queued slot serves
 
 
-def _is_stopped(service: Service) -> bool:
-    return has_canary(service) or service.update_status.state in PAUSED
+def _one_of(slots: set[Slot], tasks_of: _TasksOf) -> _Sample:
+    return {slot: tasks_of(slot) for slot in islice(slots, 1)}
+
+
+# ---- the group of a slot -----------------------------------------------------------------------------
+
+
+def _group_in_service(slot: Slot, tasks: Sequence[Task], context: ServiceContext, *, has_done: bool) -> _Group:
+    """Returns the group of a slot. `has_done` says whether another slot of the service is done."""
+    live = _live(tasks)
+    is_node = isinstance(slot, str)
+    if is_node and not _is_eligible_node(slot, context):
+        return _Group.CHANGED if live else _Group.FORGOTTEN
+    if len(live) == 1 and _can_rest(live[0], context):
+        return _group_of_task(live[0], tasks, context, has_done=has_done)
+    if is_node:
+        return _Group.CHANGED  # an eligible node needs a task, even if it never had one
+    if not tasks or _is_given_up(tasks, context.service):
+        return _Group.FORGOTTEN
+    return _Group.CHANGED
+
+
+def _group_of_task(task: Task, history: Sequence[Task], context: ServiceContext, *, has_done: bool) -> _Group:
+    """Returns the group of a slot whose only live task can rest."""
+    service = context.service
+    if has_canary(service) or service.update_status.state in PAUSED:
+        return _group_while_held(task, context)
+    if service.update_status.state in ROLLING:
+        return _group_while_rolling(task, history, context, has_done=has_done)
+    if not belongs_to(task, service):
+        return _Group.CHANGED
+    if has_lasted(task, service, context.now_ms):
+        return _Group.DONE
+    return _Group.CHANGED if task.restart_count else _Group.QUEUED  # the verdict must see each crash
+
+
+def _group_while_held(task: Task, context: ServiceContext) -> _Group:
+    service = context.service
+    if not task_states.is_serving(task) or _is_in_delay(task, context):
+        return _Group.CHANGED
+    if belongs_to(task, service.previous) and task.spec_version != service.spec_version:
+        return _Group.QUEUED
+    return _Group.CHANGED if has_canary(service) else _Group.DONE  # a canary that is left out would be started again
+
+
+def _group_while_rolling(task: Task, history: Sequence[Task], context: ServiceContext, *, has_done: bool) -> _Group:
+    service = context.service
+    has_failed = any(task_states.has_failed(other) and other.spec_version == service.spec_version for other in history)
+    if has_failed or not task_states.is_serving(task):
+        return _Group.CHANGED  # the update counts its failed slots, and those in flight
+    if task.spec_version != service.spec_version:
+        return _Group.QUEUED
+    if task.spec.placement != service.spec.task.placement:
+        # A task that may stay on its node gets the new placement at once, without waiting for its turn.
+        return _Group.CHANGED if _may_stay(task, context) else _Group.QUEUED
+    # A slot that is done tells the update that its first batch has passed.
+    has_passed = has_done or context.now_ms >= monitored_until_ms(task, service, context.heartbeats)
+    return _Group.DONE if has_passed and not _is_in_delay(task, context) else _Group.CHANGED
+
+
+def _group_in_job(slot: Slot, tasks: Sequence[Task], run: JobSlot | None, context: ServiceContext) -> _Group:
+    live = _live(tasks)
+    is_scaled_away = isinstance(slot, int) and slot > context.service.spec.mode.replicated_job.total_completions
+    if is_scaled_away:
+        return _Group.CHANGED if tasks else _Group.FORGOTTEN
+    if run is None:
+        # A slot with nothing but stopped tasks of earlier runs is as good as empty.
+        is_empty = not live and all(map(task_states.is_stopped, tasks))
+        return _Group.FORGOTTEN if is_empty and not _is_eligible_node(slot, context) else _Group.CHANGED
+    if run.state is SlotState.ACTIVE and len(live) == 1:
+        return _Group.QUEUED if _can_rest(run.task, context) else _Group.CHANGED
+    if run.state is SlotState.COMPLETED and not live:
+        return _Group.DONE
+    if run.state is SlotState.FAILED and not live:
+        return _Group.FAILED
+    return _Group.CHANGED
+
+
+def _is_in_delay(task: Task, context: ServiceContext) -> bool:
+    """Returns whether the update's ``delay`` after a task has yet to end."""
+    return context.now_ms < rolling_update.up_since_ms(task) + effective_config(context.service).delay_ms
 
 
 def _is_eligible_node(slot: Slot, context: ServiceContext) -> bool:
@@ -222,8 +299,9 @@ def _may_stay(task: Task, context: ServiceContext) -> bool:
 
 def _is_given_up(tasks: Sequence[Task], service: Service) -> bool:
     """Returns whether scaling down has removed a slot that will not be filled again, and has no say in the outcome."""
-    ends = (task_states.COMPLETE, task_states.FAILED, task_states.REJECTED)
-    is_removed = all(task.desired_state == task_states.REMOVE and task.status.state not in ends for task in tasks)
+    is_removed = all(
+        task.desired_state == task_states.REMOVE and task.status.state not in EXIT_STATES for task in tasks
+    )
     return is_removed and tasks[0].slot > desired_replicas(service)
 
 
@@ -232,10 +310,15 @@ def _live(tasks: Iterable[Task]) -> list[Task]:
 
 
 def _can_rest(task: Task, context: ServiceContext) -> bool:
+    """Returns whether a live task needs neither an action nor a timer, apart from its update."""
+    if task.desired_state != task_states.RUNNING or task.status.state > task_states.RUNNING:
+        return False  # it has to be started or replaced
+    if task.handover_since_unix_ms or is_moving(task):
+        return False
+    if task_states.awaits_limits(task) or task_states.limits_error(task):
+        return False
     placement = context.service.spec.task.placement
-    return (
-        task.status.state <= task_states.RUNNING == task.desired_state
-        and not (task.handover_since_unix_ms or task_states.awaits_limits(task) or task_states.limits_error(task))
-        and (not placement.max_replicas_per_node or task.spec.placement == placement)
-        and not (is_moving(task) or any(eviction_reason(task, context)))
-    )
+    if placement.max_replicas_per_node and task.spec.placement != placement:
+        return False  # whether it may stay depends on the other slots
+    eviction = eviction_of(task, context)
+    return not eviction.reason and not eviction.grace_end_ms

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TypeGuard
 
 from orch_manager.control_loops.orchestrator.decisions import Action, Decisions, ServiceContext, SetDesired
-from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import stays_with_volumes
 from orch_model.services import restart
@@ -19,6 +19,7 @@ from orch_model.services.modes import Slot, concurrent_tasks, is_global, progres
 from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateOrder
 
 
@@ -39,20 +40,23 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
     With start-first, each task waits for its replacement. With stop-first behind a polling proxy, the last one waits
     until another slot serves again.
     """
-    spec, starts_first = context.service.spec, drains_start_first(context)
-    if not starts_first and not (has_polling_proxy(spec.annotations.labels) and concurrent_tasks(spec) > 1):
+    spec = context.service.spec
+    starts_first = drains_start_first(context)
+    if not starts_first and not _keeps_last_task(spec):
         return {}
     if is_global(context.service) or stays_with_volumes(spec.task):
         return {}  # no replacement can run on another node
-    serving, policy = serving_tasks(context), spec.task.restart
-    leaving = [task for task in serving if eviction_reason(task, context)[0]]
+    serving = serving_tasks(context)
+    policy = spec.task.restart
+    leaving = [task for task in serving if eviction_of(task, context).reason]
     if not leaving or not restart.decide_restart(leaving[0], (), policy, context.now_ms).restart:
-        return {}
+        return {}  # there is no replacement to wait for
     if starts_first:
         waiting = [task for task in leaving if _may_come_up(context, by_slot[task.slot], task)]
     elif len(leaving) < len(serving):
-        return {}
+        return {}  # another task goes on serving
     else:
+        # A task that is already waiting stays the one that waits.
         last = max(leaving, key=lambda task: (task.handover_since_unix_ms, task.slot))
         others = (tasks for slot, tasks in by_slot.items() if slot != last.slot)
         is_expected = any(
@@ -61,6 +65,11 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
         waiting = [last] if is_expected else []
     deadlines = {task.id: _deadline_ms(context, task) for task in waiting}
     return {task_id: at_ms for task_id, at_ms in deadlines.items() if context.now_ms < at_ms}
+
+
+def _keeps_last_task(spec: ServiceSpec) -> bool:
+    """Returns whether one replica waits for another, so that a polling proxy never gets an empty list of addresses."""
+    return has_polling_proxy(spec.annotations.labels) and concurrent_tasks(spec) > 1
 
 
 def _may_come_up(context: ServiceContext, slot_tasks: Sequence[Task], waiting: Task) -> bool:

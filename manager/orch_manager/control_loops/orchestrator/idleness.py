@@ -39,7 +39,8 @@ class IdleScaler:
 
     def reset(self, reader: StoreReader) -> None:
         """Finds the services that may become idle. A new leader waits for their whole periods."""
-        now_s, services = self._clock.monotonic_s(), filter(_may_become_idle, reader.all(Service))
+        now_s = self._clock.monotonic_s()
+        services = filter(_may_become_idle, reader.all(Service))
         self._changed_s = {service.id: self._changed_s.get(service.id, now_s) for service in services}
         self._check_at_s = now_s
 
@@ -75,7 +76,8 @@ class IdleScaler:
 
     def _scale_to_zero(self, transaction: Transaction, now_s: float) -> float:
         """Marks the services that are idle, and returns the earliest time at which another can be."""
-        next_s, reported_s = math.inf, None
+        next_s = math.inf
+        reported_s = None
         for service_id, changed_s in list(self._changed_s.items()):
             if (service := transaction.get(Service, service_id)) is None:
                 continue

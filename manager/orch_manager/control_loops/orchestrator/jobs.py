@@ -18,7 +18,7 @@ from itertools import filterfalse, islice
 
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
-from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
 from orch_manager.state import task_states
 from orch_model.job_runs import describe_run, is_between_runs
@@ -59,20 +59,22 @@ def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[
 def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
     service = context.service
-    if is_scheduled(service) and has_fallback(service) and is_waiting(service):
+    has_waiting_candidate = has_fallback(service) and is_waiting(service)
+    if is_scheduled(service) and has_waiting_candidate:  # the schedule goes on with the stable revision
         return _decide(replace(context, service=without_candidate(service))).for_stable_revision()
     return _decide(context)
 
 
 def _decide(context: ServiceContext) -> Decisions:
-    service, decisions = context.service, Decisions()
+    service = context.service
+    decisions = Decisions()
     run = current_run(service, context.tasks)
     total = service.spec.mode.replicated_job.total_completions
     for task in context.tasks:
         if task.slot > total and task.desired_state < task_states.REMOVE:
             decisions.actions.append(SetDesired(task, task_states.REMOVE, "the job was scaled down"))
         elif task_states.should_run(task) and (reason := _stop_reason(task, run, context, decisions)):
-            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, reason))
+            decisions.stop(task, reason)
     if decisions.actions or is_waiting(service):
         return decisions
     by_slot = Slots(context)
@@ -80,7 +82,8 @@ def _decide(context: ServiceContext) -> Decisions:
     due = due_slots(context, run)
     if not is_global(service):
         room = concurrent_tasks(service.spec) - len(by_slot.live) - context.resting_active
-        due = islice(filterfalse(by_slot.live.__contains__, islice(due, max(0, room))), context.most_created)
+        empty = (slot for slot in islice(due, max(0, room)) if slot not in by_slot.live)
+        due = islice(empty, context.most_created)
     decisions.actions += [_next_attempt(slot, run.get(slot), by_slot) for slot in due if slot not in by_slot.live]
     return decisions
 
@@ -97,7 +100,7 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
         return "ended"
     if run[slot_of(task)].task.id != task.id:
         return "another task has taken its slot"
-    reason, recheck_ms = eviction_reason(task, context)
+    reason, recheck_ms = eviction_of(task, context)
     if recheck_ms:
         decisions.wake_at(recheck_ms)
     return reason
@@ -107,8 +110,10 @@ def _outdated_reason(task: Task, service: Service) -> str:
     if task.spec_version != service.spec_version:
         return "a new run of the job has started"
     if is_between_runs(service):
-        runs = (run for run in service.job_status.runs if run.number == task.spec_version)
-        return next(map(describe_run, runs), "the job has a schedule now")
+        for run in service.job_status.runs:
+            if run.number == task.spec_version:
+                return describe_run(run)
+        return "the job has a schedule now"
     # It may be waiting for a node that only its old spec needs.
     is_pending = is_scheduled(service) and task.status.state < task_states.ASSIGNED
     return "the job has changed" if is_pending and task.spec != task_states.task_spec(service) else ""
@@ -116,11 +121,8 @@ def _outdated_reason(task: Task, service: Service) -> str:
 
 def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Create:
     # `start_ready_tasks` starts a READY task once the delay has passed and the slot's old tasks have stopped.
-    desired = (
-        task_states.RUNNING
-        if all(task_states.is_stopped(task) for task in by_slot.all.get(slot, ()))
-        else task_states.READY
-    )
+    is_free = all(map(task_states.is_stopped, by_slot.all.get(slot, ())))
+    desired = task_states.RUNNING if is_free else task_states.READY
     if previous is None:
         return Create(slot, "created", desired)
     if not task_states.has_failed(previous.task):

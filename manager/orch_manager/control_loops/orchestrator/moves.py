@@ -6,8 +6,8 @@ A move is a start-first handover. Unlike in a drain, the old task may stay, so a
 from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator import rolling_update
-from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired, SetMove
-from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetMove
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.releases.slots import serving_service
 from orch_manager.state import task_states
 from orch_model.events import failure_text
@@ -32,31 +32,47 @@ def update_obstacle(service: Service, task: Task) -> str:
 
 def decide(context: ServiceContext) -> Decisions:
     """Finishes or abandons the moves in flight, and starts as many queued ones as the update's parallelism allows."""
-    decisions, moving = Decisions(), sorted(filter(is_moving, context.tasks), key=lambda task: task.slot)
-    leaving, arriving, queued = ({t.slot: t for t in moving if t.move.state == s} for s in (LEAVING, ARRIVING, QUEUED))
-    failed = set()
+    decisions = Decisions()
+    moving = sorted(filter(is_moving, context.tasks), key=lambda task: task.slot)
+    leaving = {task.slot: task for task in moving if task.move.state == LEAVING}
+    arriving = {task.slot: task for task in moving if task.move.state == ARRIVING}
+    queued = {task.slot: task for task in moving if task.move.state == QUEUED}
+    failed_nodes = set()
     for slot in sorted({*leaving, *arriving}):
         old, new = leaving.get(slot), arriving.get(slot)
-        if old is not None and task_states.is_serving(old) and not eviction_reason(old, context)[0]:
-            if problem := update_obstacle(context.service, old) or _failure(new, context, decisions):
-                failed.add(old.move.node_id)
-                decisions.actions.append(_advance(old, ABANDONED, problem))
-                decisions.actions += [SetDesired(new, task_states.SHUTDOWN, "its move was abandoned")] if new else []
+        if old is not None and _may_stay(old, context):
+            problem = update_obstacle(context.service, old) or _failure(new, context, decisions)
+            if problem:
+                failed_nodes.add(old.move.node_id)
+                _abandon(old, new, problem, decisions)
             elif new and has_lasted(new, context.service, context.now_ms):
-                decisions.actions.append(SetDesired(old, task_states.SHUTDOWN, f"moved to {old.move.node_name}"))
+                decisions.stop(old, f"moved to {old.move.node_name}")
         elif new is not None:
             _settle(new, context, decisions)
+
     batch = rolling_update.batch_size(context.service.spec.update, outdated=len(queued), in_flight=len(arriving))
-    for slot, task in queued.items():
-        problem = "an earlier move to that node was abandoned" if task.move.node_id in failed else ""
-        if problem := update_obstacle(context.service, task) or problem:
-            decisions.actions.append(_advance(task, ABANDONED, problem))
-        elif batch and task_states.is_serving(task) and not eviction_reason(task, context)[0]:
-            create = Create(slot, describe(arrival := _advance(task, ARRIVING).move), move=arrival)
-            decisions.actions += [_advance(task, LEAVING), create]
+    for task in queued.values():
+        if problem := update_obstacle(context.service, task):
+            _abandon(task, None, problem, decisions)
+        elif task.move.node_id in failed_nodes:
+            _abandon(task, None, "an earlier move to that node was abandoned", decisions)
+        elif batch and _may_stay(task, context):
+            arrival = _advance(task, ARRIVING).move
+            decisions.actions += [_advance(task, LEAVING), Create(task.slot, describe(arrival), move=arrival)]
             batch -= 1
     # While a candidate waits, only tasks of the stable revision move.
     return decisions.for_stable_revision() if is_waiting(context.service) else decisions
+
+
+def _may_stay(task: Task, context: ServiceContext) -> bool:
+    """Returns whether a task could go on serving if its move were abandoned."""
+    return task_states.is_serving(task) and not eviction_of(task, context).reason
+
+
+def _abandon(old: Task, new: Task | None, problem: str, decisions: Decisions) -> None:
+    decisions.actions.append(_advance(old, ABANDONED, problem))
+    if new is not None:
+        decisions.stop(new, "its move was abandoned")
 
 
 def _advance(task: Task, state: MoveState.ValueType, reason: str = "") -> SetMove:
@@ -71,7 +87,8 @@ def _failure(new: Task | None, context: ServiceContext, decisions: Decisions) ->
         return f"the new task ended: {failure_text(new)}" if new else "the new task was stopped"
     if new.status.unschedulable or new.status.blocked_by_old_task:
         return f"the new task cannot start: {new.status.message}"
-    config, (problem, grace_end_ms) = context.service.spec.update, eviction_reason(new, context)
+    config = context.service.spec.update
+    problem, grace_end_ms = eviction_of(new, context)
     if problem or grace_end_ms:
         return problem or "that node is down"
     if new.status.state == task_states.RUNNING:
@@ -88,7 +105,7 @@ def _settle(new: Task, context: ServiceContext, decisions: Decisions) -> None:
     end_ms = new.running_since_unix_ms + context.service.spec.update.delay_ms
     if new.status.state < task_states.ASSIGNED:
         if problem := _failure(new, context, decisions):  # the slot then gets a task that may run anywhere
-            decisions.actions.append(SetDesired(new, task_states.SHUTDOWN, problem))
+            decisions.stop(new, problem)
     elif new.running_since_unix_ms and context.now_ms < end_ms:
         decisions.wake_at(end_ms)
     else:

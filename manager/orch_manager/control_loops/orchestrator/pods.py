@@ -1,5 +1,8 @@
 """Decides about the tasks of a service that shares its partner's network. See docs/decisions/0089-pods.md.
 
+A sharer, such as a sidecar, lives in the network namespace of one task of its partner. So it can neither choose its
+node nor outlive that task, and it follows the partner instead of the rules in `slots`.
+
 - Each live task of the partner has one task of the sharer. That decides the sharer's slots, drains and node failures.
 - A sharer that fails is replaced on its own, beside the same partner, as its restart policy says.
 - It gets the revision that belongs with its partner's task. The owner's rollout replaces the pods.
@@ -39,28 +42,35 @@ from orch_proto.objects_pb2 import Task
 
 def decide(context: ServiceContext, partners: Sequence[Task]) -> Decisions:
     """Returns the actions that make a sharer follow `partners`, which are all the tasks of its partner."""
-    slots, decisions = _own_slots(context), Decisions()
-    name = partner_of(context.service.spec.task)
-    live = {partner.id: partner for partner in partners if is_open(partner)}
-    kept = {slot_of(partner) for partner in partners if partner.desired_state < task_states.REMOVE}
+    service = context.service
+    slots = _own_slots(context)
+    live_partners = {partner.id: partner for partner in partners if is_open(partner)}
+    kept_slots = {slot_of(partner) for partner in partners if partner.desired_state < task_states.REMOVE}
+
+    decisions = Decisions()
+    reason = f"it follows its partner {partner_of(service.spec.task)}"
     for task in context.tasks:
-        state = task_states.SHUTDOWN if slot_of(task) in kept else task_states.REMOVE
-        if task.partner_task_id not in live and task.desired_state < state:
-            decisions.actions.append(SetDesired(task, state, f"it follows its partner {name}"))
-    service, stable, latest = context.service, Decisions(), Decisions()
+        # A slot that the partner has scaled away loses its history too.
+        state = task_states.SHUTDOWN if slot_of(task) in kept_slots else task_states.REMOVE
+        if task.partner_task_id not in live_partners and task.desired_state < state:
+            decisions.actions.append(SetDesired(task, state, reason))
+
+    # During a rollout, old and new pods run side by side. Each is healed with its own revision.
+    in_new_pods, in_old_pods = Decisions(), Decisions()
     stable_slots = None
-    for partner in live.values():
+    for partner in live_partners.values():
         revision = revision_beside(partner, service)
         if revision is service:
-            _follow(slots, partner, latest)
+            _follow(slots, partner, in_new_pods)
         elif revision is not None:
-            stable_slots = stable_slots or Slots(replace(context, service=without_candidate(service)))
-            _follow(stable_slots, partner, stable)
-    for part in (with_versions(slots, latest), stable.for_stable_revision()):
-        decisions.actions += part.actions
-        if part.wake_ms is not None:
-            decisions.wake_at(part.wake_ms)
-    start_ready_tasks(slots, decisions, {item.task.id for item in decisions.actions if isinstance(item, SetDesired)})
+            if stable_slots is None:
+                stable_slots = Slots(replace(context, service=without_candidate(service)))
+            _follow(stable_slots, partner, in_old_pods)
+    decisions.extend(with_versions(slots, in_new_pods))
+    decisions.extend(in_old_pods.for_stable_revision())
+
+    shut_down = {action.task.id for action in decisions.actions if isinstance(action, SetDesired)}
+    start_ready_tasks(slots, decisions, shut_down)
     return decisions
 
 
@@ -74,36 +84,50 @@ def _own_slots(context: ServiceContext) -> Slots:
 
 def _follow(slots: Slots, partner: Task, decisions: Decisions) -> None:
     """Keeps one task beside a partner's task."""
-    slot, create = slot_of(partner), None
+    slot = slot_of(partner)
     own = [task for task in slots.all.get(slot, ()) if task.partner_task_id == partner.id]
     live = sorted(filter(task_states.should_run, own), key=lambda task: (task_states.is_serving(task), task.id))
-    decisions.actions += [SetDesired(task, task_states.SHUTDOWN, "another task has its slot") for task in live[:-1]]
     if not live:
         if not _is_exhausted(slots, own):
-            # Tasks beside another partner stop before that one does, and this partner waits for it if it must.
-            is_busy = any(task.partner_task_id in ("", partner.id) for task in slots.stopping(slot, set())) or any(
-                not task.partner_task_id for task in slots.live.get(slot, ())
-            )
-            state = task_states.READY if is_busy else task_states.RUNNING
-            create = Create(slot, f"joins its partner {partner.service_name}", state)
-    elif task_states.is_terminal(task := live[-1]):
-        if task_states.is_delayed(task, slots.context.now_ms):
-            decisions.wake_at(task.not_before_unix_ms)  # it was rejected in advance, and the delay still applies
-        else:
-            create, reason = replacement(slots, slot, task, "")
-            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, reason))
+            state = task_states.READY if _awaits_old_task(slots, partner) else task_states.RUNNING
+            reason = f"joins its partner {partner.service_name}"
+            decisions.actions.append(Create(slot, reason, state, partner_task_id=partner.id))
+        return
+
+    *duplicates, task = live
+    for duplicate in duplicates:
+        decisions.stop(duplicate, "another task has its slot")
+    if not task_states.is_terminal(task):
+        return
+    if task_states.is_delayed(task, slots.context.now_ms):
+        decisions.wake_at(task.not_before_unix_ms)  # it was rejected in advance, and the delay still applies
+        return
+    create, reason = replacement(slots, slot, task, eviction="")
+    decisions.stop(task, reason)
     if create is not None:
         decisions.actions.append(replace(create, partner_task_id=partner.id))
+
+
+def _awaits_old_task(slots: Slots, partner: Task) -> bool:
+    """Returns whether a new task must wait for one in the same pod, or for one from before the service joined a pod.
+
+    Tasks in another pod do not count. They stop before their partner does, and this partner waits for that if it must.
+    """
+    slot = slot_of(partner)
+    if any(task.partner_task_id in ("", partner.id) for task in slots.stopping(slot, set())):
+        return True
+    return any(not task.partner_task_id for task in slots.live.get(slot, ()))
 
 
 def _is_exhausted(slots: Slots, history: Sequence[Task]) -> bool:
     """Returns whether the last task beside a partner has exited, and the restart policy allows no other."""
     last = task_states.newest(history)
-    if last is None or last.spec_version != slots.version_of(slot_of(last)) or not task_states.is_terminal(last):
+    if last is None or not task_states.is_terminal(last):
         return False
-    policy, ended_ms = slots.spec.task.restart, last.status.timestamp_unix_ms
-    is_final = not decide_restart(last, slots.all[slot_of(last)], policy, ended_ms).restart
-    return is_final and last.status.state != task_states.SHUTDOWN
+    slot = slot_of(last)
+    if last.spec_version != slots.version_of(slot) or last.status.state == task_states.SHUTDOWN:
+        return False  # another version gets its own attempts, and a task that was stopped has not failed
+    return not decide_restart(last, slots.all[slot], slots.spec.task.restart, last.status.timestamp_unix_ms).restart
 
 
 def decide_update(
@@ -111,28 +135,46 @@ def decide_update(
 ) -> tuple[Decisions, rolling_update.SetUpdateState | None]:
     """Works like `rolling_update.decide`, but replaces pods. `owners` has the owner's task by each live task's ID."""
     context = replace(context, tasks=[_as_its_pod(task, owners.get(task.id)) for task in context.tasks])
-    has_rollout = not context.service.rolls_with_pod
-    decisions, change = rolling_update.decide(context) if has_rollout else (Decisions(), None)
-    slots, name = Slots(context), context.service.spec.annotations.name
-    due = {action.slot for action in decisions.actions if isinstance(action, Create)}
+    has_own_rollout = not context.service.rolls_with_pod
+    decisions, change = Decisions(), None
+    if has_own_rollout:
+        decisions, change = rolling_update.decide(context)
+    # Changes in place stand. Where the update would replace a task, the sharer asks for a new pod instead.
+    due = decisions.filled_slots()
     decisions.actions = [action for action in decisions.actions if isinstance(action, SetLimits | SetPlacement)]
-    is_paused = context.service.update_status.state in PAUSED
-    for task in (task for task in context.tasks if task.id in owners):
-        owner, node = owners[task.id], context.nodes.get(task.node_id)
+
+    slots = Slots(context)
+    name = context.service.spec.annotations.name
+    # A paused or reverted update withdraws its request, so a start-first pod that has not come up is dropped.
+    may_update = has_own_rollout and context.service.update_status.state not in PAUSED
+    for task in context.tasks:
+        owner = owners.get(task.id)
+        if owner is None or owner.replaced_for not in ("", name):  # the request of another sharer stands
+            continue
         has_asked = owner.replaced_for == name
-        # A paused or reverted update withdraws its request, so a start-first pod that has not come up is dropped.
-        is_updated = has_rollout and slots.is_outdated(task) and not is_paused and (has_asked or slot_of(task) in due)
-        lacks_room = task.status.blocked_by_old_task or (has_asked and task.status.state == task_states.PENDING)
-        is_misplaced = node is not None and task.slot and first_violated(constraints_of(task.spec), node)
-        is_wanted = bool(is_updated or lacks_room or is_misplaced)
-        if is_wanted != has_asked and owner.replaced_for in ("", name):
-            decisions.actions.append(ReplacePod(owner, name if is_wanted else ""))
+        has_its_turn = has_asked or slot_of(task) in due
+        needs_update = may_update and has_its_turn and slots.is_outdated(task)
+        wants_new_pod = needs_update or _needs_another_node(task, context, has_asked=has_asked)
+        if wants_new_pod != has_asked:
+            decisions.actions.append(ReplacePod(owner, name if wants_new_pod else ""))
     return decisions, change
+
+
+def _needs_another_node(task: Task, context: ServiceContext, *, has_asked: bool) -> bool:
+    if task.status.blocked_by_old_task:
+        return True  # the scheduler's sign that the pod fits only on another node
+    if has_asked and task.status.state == task_states.PENDING:
+        return True  # the request stands while the task has no node
+    node = context.nodes.get(task.node_id)
+    if node is None or not task.slot:  # a global pod cannot move
+        return False
+    return bool(first_violated(constraints_of(task.spec), node))
 
 
 def _as_its_pod(task: Task, owner: Task | None) -> Task:
     """Shows a task as starting until its whole pod runs, so that an update takes one pod after another."""
-    if owner is not None and owner.status.state < task.status.state == task_states.RUNNING:
+    is_pod_starting = owner is not None and owner.status.state < task_states.RUNNING
+    if is_pod_starting and task.status.state == task_states.RUNNING:
         task = copy_of(task)
         task.status.state = task_states.STARTING
     return task

@@ -114,6 +114,7 @@ def _reconcile_skipped(turn: Turn) -> None:
 
 
 def _record_completion(turn: Turn) -> None:
+    """Stores whether a service has turned out to be a one-shot task or a server. See `releases.completed_work`."""
     service = turn.service
     if is_standalone(service) or not may_complete(service) or not is_converted(cluster_of(turn.transaction)):
         return

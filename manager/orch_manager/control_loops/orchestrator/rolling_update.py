@@ -1,14 +1,21 @@
 """Decides which slots to update next and how to handle a failing update.
 
-The logic is pure and level-triggered. It reads only the tasks and the update status, so a new leader resumes where the
-old one stopped. It follows Swarm (SwarmKit: manager/orchestrator/update/updater.go) and adds a progress deadline, after
-which a slot that is not running has failed.
+An update replaces a few slots at a time, and must stop before a bad version has spread. The leader may change at any
+point, so nothing is remembered. Each call of `decide` works from the tasks and the update status alone:
+
+1. It measures the progress: each slot is outdated, in flight or settled, and may have failed.
+2. If too many have failed, or all have settled, it returns the new status.
+3. Otherwise it begins with as many outdated slots as ``parallelism`` allows beside those in flight. The module `slots`
+   completes each replacement.
+
+It follows Swarm (SwarmKit: manager/orchestrator/update/updater.go) and adds a progress deadline, after which a slot
+that is not running has failed. `slot_table` explains the terms.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from itertools import filterfalse
 
 from orch_manager.control_loops.orchestrator import handover, stable_version
@@ -62,30 +69,71 @@ class SetUpdateState:
 class _Progress:
     """The slots of an update, grouped by progress."""
 
-    outdated: list[Slot]
-    in_flight: list[Slot]
-    failed: list[Slot]
-    #: Slots that the update is done with, including failed ones.
-    settled: list[Slot]
-    #: Unreachable nodes that still have an old task of a global service.
-    away: list[Slot]
-    #: When the last slot came up, 0 before the first.
-    last_up_ms: int
-    #: No slot is done before this time.
+    #: No running slot settles before this time.
     first_batch_end_ms: int
+    #: Slots that wait for their turn.
+    outdated: list[Slot] = field(default_factory=list)
+    #: Slots that count against ``parallelism``: their new task is starting, or the wait after it has not ended.
+    in_flight: list[Slot] = field(default_factory=list)
+    #: Slots that the update is done with.
+    settled: list[Slot] = field(default_factory=list)
+    #: Slots that count against ``max_failure_ratio``. They may be in flight or settled too.
+    failed: list[Slot] = field(default_factory=list)
+    #: Unreachable nodes that still have an old task of a global service.
+    away: list[Slot] = field(default_factory=list)
+    #: When the last slot came up, 0 before the first.
+    last_up_ms: int = 0
+
+
+def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
+    """Returns the next actions of an update. A status change must be written before any further action."""
+    slots = Slots(without_stable_tasks(context))
+    decisions = Decisions()
+    status = context.service.update_status
+    # Outdated tasks can outlast an update, such as on a paused node of a global service. They are replaced here too.
+    if status.state not in ROLLING and _has_nothing_to_update(slots):
+        return decisions, None
+    config = effective_config(context.service)
+    progress = _measure(slots, config, decisions)
+
+    if status.state in PAUSED:
+        return Decisions(), None
+    if status.state in ROLLING:
+        change = _final_status(slots, config, progress, decisions)
+        if change is not None:
+            return Decisions(), change
+        # Replicas that had no node before must not block the update. Their number is stored before they are replaced.
+        unplaced = _unplaced_before(slots, progress.outdated)
+        if unplaced > status.unplaced_before:
+            return Decisions(), SetUpdateState(status.state, status.message, unplaced_before=unplaced)
+
+    _adopt_placement(slots, decisions)
+    if _waits_until(baseline_due_ms(context.service, context.leader_since_ms), context, decisions):
+        return decisions, None  # a new leader first needs answers of the stable tasks to compare with
+    _stop_blocking_tasks(slots, config, decisions)
+    for slot in _next_batch(slots, config, progress):
+        _change_slot(slots, slot, config, decisions)
+    return decisions, None
+
+
+# ---- measuring the progress ----------------------------------------------------------------------------
 
 
 def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> bool:
     """Returns whether a new task failed during this update: as a canary, or within the monitoring period or delay."""
     started_ms = service.update_status.started_at_unix_ms
-    if not task_states.has_failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
+    has_crashed = task_states.has_failed(task) and not restart.was_lost(task)
+    if not has_crashed or task.status.timestamp_unix_ms < started_ms:
         return False
     if has_canary(service):
         return True
-    # Without a health check, a task can exit before its RUNNING status is ever reported.
-    has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
-    up_ms = task.running_since_unix_ms or (0 if has_check else task.status.container.started_at_unix_ms)
-    return not up_ms or task.status.timestamp_unix_ms - up_ms <= max(monitor_ms(config), config.delay_ms)
+    up_ms = task.running_since_unix_ms
+    if not up_ms and task.status.health.state == HealthState.HEALTH_STATE_NONE:
+        # Without a health check, a task can exit before its RUNNING status is ever reported.
+        up_ms = task.status.container.started_at_unix_ms
+    if not up_ms:
+        return True  # it never came up
+    return task.status.timestamp_unix_ms - up_ms <= max(monitor_ms(config), config.delay_ms)
 
 
 def up_since_ms(task: Task) -> int:
@@ -143,6 +191,7 @@ def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> i
     if not first.restart_count:
         return end_ms
     # A crash loop has pushed the first failure out of the history, so every restart would postpone `end_ms`.
+    # The limit is one delay for each slot that the update has begun.
     started = slots.context.resting_done + sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
     return min(end_ms, slots.context.service.update_status.started_at_unix_ms + started * config.delay_ms)
 
@@ -162,7 +211,7 @@ def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
 
 
 def _measure(slots: Slots, config: UpdateConfig, decisions: Decisions) -> _Progress:
-    progress = _Progress([], [], [], [], [], 0, _first_batch_end_ms(slots))
+    progress = _Progress(_first_batch_end_ms(slots))
     without_node = _left_without_node(slots)
     for slot in sorted(slots.all):
         if slot in without_node:
@@ -173,18 +222,26 @@ def _measure(slots: Slots, config: UpdateConfig, decisions: Decisions) -> _Progr
 
 
 def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> None:
-    context, live = slots.context, slots.live.get(slot, [])
-    new = [] if slots.is_stable(slot) else [task for task in slots.all[slot] if belongs_to(task, context.service)]
+    """Adds a slot to its groups in `progress`, and sets a timer for when that may change."""
+    context = slots.context
+    live = slots.live.get(slot, [])
     current = [task for task in live if not slots.is_outdated(task)]
     running = [task for task in current if task.status.state == task.desired_state == task_states.RUNNING]
-    has_run_once = bool(live) and all(task in current and is_periodic(task, new) for task in live)
+    attempts = _attempts(slots, slot)
+    has_run_once = bool(live) and all(task in current and is_periodic(task, attempts) for task in live)
+    is_starting = bool(current) and not running and not has_run_once
+
     is_overdue = False
-    if new and current and not (running or has_run_once):
-        since_ms = max(_first_attempt_ms(context, new), context.leader_since_ms)
+    if attempts and is_starting:
+        since_ms = max(_first_attempt_ms(context, attempts), context.leader_since_ms)
         is_overdue = not _waits_until(since_ms + progress_deadline_ms(config), context, decisions)
-    members = [*new, *context.sharer_tasks.get(slot, ())] if new else []
+    # The failure of a sharer fails the slot of its pod.
+    members = [*attempts, *context.sharer_tasks.get(slot, ())] if attempts else []
     failures = [task for task in members if _failed_in_update(task, config, context.service)]
-    if (is_overdue or failures) and slots.accepts_new_task(slot):
+    has_failed = is_overdue or bool(failures)
+
+    # A global service's node that accepts no new task is skipped. Only an unreachable one is waited for.
+    if has_failed and slots.accepts_new_task(slot):
         progress.failed.append(slot)
         if failures and _waits_until(_delay_end_ms(slots, config, failures), context, decisions):
             progress.in_flight.append(slot)
@@ -204,11 +261,19 @@ def _measure_slot(slots: Slots, slot: Slot, config: UpdateConfig, progress: _Pro
         progress.settled.append(slot)  # the new task has completed or will not be restarted
 
 
+def _attempts(slots: Slots, slot: Slot) -> list[Task]:
+    """Returns a slot's tasks of the latest revision, including finished ones, unless it is the stable revision's."""
+    if slots.is_stable(slot):
+        return []
+    return [task for task in slots.all[slot] if belongs_to(task, slots.context.service)]
+
+
 def _measure_running(
     context: ServiceContext, running: list[Task], config: UpdateConfig, progress: _Progress, decisions: Decisions
 ) -> None:
     """Files a slot in which a task of the right version runs."""
-    slot, started_ms = slot_of(running[0]), context.service.update_status.started_at_unix_ms
+    slot = slot_of(running[0])
+    started_ms = context.service.update_status.started_at_unix_ms
     if any(map(task_states.awaits_limits, running)):
         due_ms = max(started_ms, context.leader_since_ms) + progress_deadline_ms(config)
         is_in_flight = _waits_until(due_ms, context, decisions)
@@ -218,9 +283,13 @@ def _measure_running(
         up_ms = max(map(up_since_ms, running))
         progress.last_up_ms = max(progress.last_up_ms, up_ms)
         is_new = any(task.meta.created_at_unix_ms >= started_ms for task in running)
-        end_ms = max(up_ms + config.delay_ms if is_new else 0, progress.first_batch_end_ms)
+        delay_end_ms = up_ms + config.delay_ms if is_new else 0  # no delay follows a task that the update has kept
+        end_ms = max(delay_end_ms, progress.first_batch_end_ms)
         is_in_flight = _waits_until(end_ms, context, decisions)
-    (progress.in_flight if is_in_flight else progress.settled).append(slot)
+    if is_in_flight:
+        progress.in_flight.append(slot)
+    else:
+        progress.settled.append(slot)
 
 
 def _waits_until(at_ms: int, context: ServiceContext, decisions: Decisions) -> bool:
@@ -230,40 +299,28 @@ def _waits_until(at_ms: int, context: ServiceContext, decisions: Decisions) -> b
     return context.now_ms < at_ms
 
 
-def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
-    """Returns the next actions of an update. A status change must be written before any further action."""
-    slots, decisions = Slots(without_stable_tasks(context)), Decisions()
-    status = context.service.update_status
-    if status.state not in ROLLING and _has_nothing_to_update(slots):
-        return decisions, None  # the usual case, in which measuring the progress would change nothing
-    config = effective_config(context.service)
-    progress = _measure(slots, config, decisions)
-    if status.state in ROLLING:
-        change = _final_status(slots, config, progress, decisions)
-        if change is not None:
-            return Decisions(), change
-        unplaced = _unplaced_before(slots, progress.outdated)
-        if unplaced > status.unplaced_before:
-            return Decisions(), SetUpdateState(status.state, status.message, unplaced_before=unplaced)
-    elif status.state in PAUSED:
-        return Decisions(), None
-    decisions.actions += [
-        SetPlacement(task)
-        for live in slots.live.values()
-        for task in live
-        if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
-        if not slots.is_stable(slot_of(task))
-    ]
-    if _waits_until(baseline_due_ms(context.service, context.leader_since_ms), context, decisions):
-        return decisions, None
-    _stop_blocking_tasks(slots, config, decisions)
-    outdated, in_flight = progress.outdated, progress.in_flight
-    if canaries := [*filterfalse(slots.is_stable, outdated)]:  # they do not wait for a stable task that is down
-        outdated, in_flight = canaries, [*filterfalse(slots.is_stable, in_flight)]
-    batch = batch_size(config, outdated=len(outdated), in_flight=len(in_flight))
-    for slot in in_update_order(slots, outdated)[:batch]:
-        _change_slot(slots, slot, config, decisions)
-    return decisions, None
+# ---- beginning the next batch --------------------------------------------------------------------------
+
+
+def _adopt_placement(slots: Slots, decisions: Decisions) -> None:
+    """Gives the new placement to the tasks that may stay where they are. They need no turn, since none restarts."""
+    for slot, live in slots.live.items():
+        for task in live:
+            if task.spec.placement == slots.spec.task.placement:
+                continue
+            if not slots.is_outdated(task) and not slots.is_stable(slot):
+                decisions.actions.append(SetPlacement(task))
+
+
+def _next_batch(slots: Slots, config: UpdateConfig, progress: _Progress) -> list[Slot]:
+    outdated = progress.outdated
+    in_flight = progress.in_flight
+    for_candidate = [slot for slot in outdated if not slots.is_stable(slot)]
+    if for_candidate:  # canaries do not wait for a stable task that is down
+        outdated = for_candidate
+        in_flight = [slot for slot in in_flight if not slots.is_stable(slot)]
+    size = batch_size(config, outdated=len(outdated), in_flight=len(in_flight))
+    return in_update_order(slots, outdated)[:size]
 
 
 def _has_nothing_to_update(slots: Slots) -> bool:
@@ -278,27 +335,35 @@ def _stop_blocking_tasks(slots: Slots, config: UpdateConfig, decisions: Decision
     The service asked for start-first, so its last serving task stays while another slot is about to serve.
     """
     is_stop_first = config.order != UpdateOrder.UPDATE_ORDER_START_FIRST
-    blocked = [
-        (slot, task)
-        for slot, live in sorted(slots.live.items())
-        if len(live) > 1 and slots.accepts_new_task(slot) and any(map(slots.is_outdated, live))
-        for task in live
-        if not slots.is_outdated(task)
-        and (task.status.blocked_by_old_task or (is_stop_first and task.status.state == task_states.PENDING))
-        and task.status.state <= task_states.PENDING
-    ]
+    blocked = list(_blocked_replacements(slots, is_stop_first=is_stop_first))
     if not blocked:
         return
     serving = {slot_of(task) for task in handover.serving_tasks(slots.context)}
     is_starting = any(_is_about_to_serve(task) for live in slots.live.values() for task in live)
-    for slot, task in blocked:
+    for task in blocked:
+        slot = slot_of(task)
         if is_stop_first and any(old.id in slots.deferred for old in slots.live[slot]):
             continue  # the replacement belongs to a drain
-        if is_stop_first or serving != {slot} or not is_starting:
+        waiting_avoids_outage = serving == {slot} and is_starting
+        if is_stop_first or not waiting_avoids_outage:
             lack = "" if is_stop_first else task.status.message
             _stop_first(slots, slot, decisions, "making room for its replacement", lack=lack)
             serving.discard(slot)
             is_starting = True
+
+
+def _blocked_replacements(slots: Slots, *, is_stop_first: bool) -> Iterator[Task]:
+    """Yields the new tasks that have no node yet, and for which the old task of their slot should stop."""
+    for slot, live in sorted(slots.live.items()):
+        has_old_task = len(live) > 1 and slots.accepts_new_task(slot) and any(map(slots.is_outdated, live))
+        if not has_old_task:
+            continue
+        for task in live:
+            if slots.is_outdated(task) or task.status.state > task_states.PENDING:
+                continue
+            has_other_order = is_stop_first and task.status.state == task_states.PENDING
+            if task.status.blocked_by_old_task or has_other_order:
+                yield task
 
 
 def _is_about_to_serve(task: Task) -> bool:
@@ -310,7 +375,9 @@ def _is_about_to_serve(task: Task) -> bool:
 def batch_size(config: UpdateConfig, *, outdated: int, in_flight: int) -> int:
     """Returns how many of the outdated slots may begin their update now."""
     parallelism = config.parallelism if config.HasField("parallelism") else defaults.UPDATE_PARALLELISM
-    return min(outdated, max(0, parallelism - in_flight)) if parallelism else outdated
+    if parallelism == 0:  # the Compose Specification's value for "all at once"
+        return outdated
+    return min(outdated, max(0, parallelism - in_flight))
 
 
 def in_update_order(slots: Slots, outdated: Iterable[Slot]) -> list[Slot]:
@@ -338,33 +405,40 @@ def _can_resize_in_place(slots: Slots, task: Task) -> bool:
     if service.spec.task.resources.limits == service.previous.spec.task.resources.limits:
         return False  # the usual case, which needs no comparison of whole specs
     keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
-    return (
-        task.status.state == task_states.RUNNING == task.desired_state
-        and (keeps_memory or not slots.context.has_memory_quota)
-        and task.id not in slots.misplaced
-        and service.HasField("previous")
-        and task.spec_version == service.previous.spec_version
-        and effects.only_limits_differ(service.previous.spec, service.spec)
-    )
+    if slots.context.has_memory_quota and not keeps_memory:
+        return False  # the scheduler enforces the quota, and it sees only new tasks
+    is_running = task.status.state == task.desired_state == task_states.RUNNING
+    if not is_running or task.id in slots.misplaced:
+        return False
+    runs_previous = service.HasField("previous") and task.spec_version == service.previous.spec_version
+    return runs_previous and effects.only_limits_differ(service.previous.spec, service.spec)
 
 
 def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Decisions) -> None:
+    """Begins the update of a slot: in place, start-first or stop-first."""
     old = slots.live[slot]
     if len(old) == 1 and _can_resize_in_place(slots, old[0]):
         decisions.actions.append(SetLimits(old[0]))
         return
-    refused = next((problem for task in old if (problem := task_states.limits_error(task))), "")
-    reason = f"updated to the new version by a new task: {refused}" if refused else "updated to the new version"
+    reason = _replacement_reason(old)
     if starts_first(config, old):
-        decisions.actions += [
-            SetHandover(task) if task_states.is_serving(task) else SetDesired(task, task_states.SHUTDOWN, reason)
-            for task in old
-        ]
+        for task in old:
+            if task_states.is_serving(task):
+                decisions.actions.append(SetHandover(task))
+            else:
+                decisions.stop(task, reason)
         decisions.actions.append(Create(slot, reason, is_stable=slots.is_stable(slot)))
     elif config.order == UpdateOrder.UPDATE_ORDER_START_FIRST and _is_waking(slots, old):
         decisions.actions.append(Create(slot, reason))
     else:
         _stop_first(slots, slot, decisions, reason)
+
+
+def _replacement_reason(old: Iterable[Task]) -> str:
+    for task in old:
+        if refusal := task_states.limits_error(task):
+            return f"updated to the new version by a new task: {refusal}"
+    return "updated to the new version"
 
 
 def _is_waking(slots: Slots, old: list[Task]) -> bool:
@@ -382,6 +456,9 @@ def _stop_first(slots: Slots, slot: Slot, decisions: Decisions, reason: str, *, 
     decisions.actions.append(Create(slot, reason, state, stop_first_reason=lack, is_stable=slots.is_stable(slot)))
 
 
+# ---- ending the update ---------------------------------------------------------------------------------
+
+
 def _final_status(
     slots: Slots, config: UpdateConfig, progress: _Progress, decisions: Decisions
 ) -> SetUpdateState | None:
@@ -392,7 +469,8 @@ def _final_status(
         return change
     if has_canary(context.service):
         return _canary_status(slots, progress)
-    if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.desired_count:
+    has_work_left = progress.outdated or progress.in_flight or progress.away
+    if has_work_left or len(progress.settled) < slots.desired_count:
         return None
     since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
     if is_judged_by_requests(context.service):
@@ -400,8 +478,7 @@ def _final_status(
     # The update also lasts until the old programs have exited, but one that cannot be killed must not prolong it.
     stopping = (task for slot in slots.all for task in slots.stopping(slot, set()))
     end_ms = since_ms + max([monitor_ms(config), *map(restart.stop_wait_ms, stopping)])
-    if context.now_ms < end_ms:
-        decisions.wake_at(end_ms)
+    if _waits_until(end_ms, context, decisions):
         return None
     failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
     if requests := request_failure(context.service):
@@ -435,7 +512,8 @@ def _unmet_constraints(slots: Slots) -> str:
 def _would_end_service(slots: Slots, config: UpdateConfig, progress: _Progress) -> bool:
     """Returns whether the rollout is about to stop all stable tasks for a candidate that no node can run."""
     service = slots.service
-    wanted, stable = constraints_of(service.spec.task), constraints_of(service.previous.spec.task)
+    wanted = constraints_of(service.spec.task)
+    stable = constraints_of(service.previous.spec.task)
     if wanted == stable or not shares_slots(service):
         return False
     if slots.nodes is None:
@@ -443,16 +521,15 @@ def _would_end_service(slots: Slots, config: UpdateConfig, progress: _Progress) 
         stops_all = config.order != UpdateOrder.UPDATE_ORDER_START_FIRST and 0 < slots.desired_count <= batch
     else:
         stops_all = stable_version.changes_nodes(service)
-    nodes = slots.context.nodes.values()
-    return (
-        stops_all
-        and all(first_violated(wanted, node) for node in nodes)
-        and not all(first_violated(stable, node) for node in nodes)
-    )
+
+    def has_node(constraints: tuple[str, ...]) -> bool:
+        return any(not first_violated(constraints, node) for node in slots.context.nodes.values())
+
+    return stops_all and not has_node(wanted) and has_node(stable)
 
 
 def _update_size(slots: Slots) -> int:
-    return slots.desired_count if slots.updated is None else len(slots.updated)
+    return slots.desired_count if slots.candidate_slots is None else len(slots.candidate_slots)
 
 
 def _canary_status(slots: Slots, progress: _Progress) -> SetUpdateState | None:
@@ -460,7 +537,8 @@ def _canary_status(slots: Slots, progress: _Progress) -> SetUpdateState | None:
     service = slots.context.service
     new = (task for task in slots.context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
     started = {*map(slot_of, new), *progress.failed, *filter(slots.is_exhausted, slots.all)}
-    if service.update_status.canary == CanaryStage.CANARY_STAGE_WAITING or not started >= (slots.updated or set()):
+    is_recorded = service.update_status.canary == CanaryStage.CANARY_STAGE_WAITING
+    if is_recorded or not started.issuperset(slots.candidate_slots or ()):
         return None
     message = f"the canary awaits promotion: {next_steps(service.spec.annotations.name)}"
     return SetUpdateState(UpdateState.UPDATE_STATE_UPDATING, message, canary=CanaryStage.CANARY_STAGE_WAITING)
@@ -469,8 +547,10 @@ def _canary_status(slots: Slots, progress: _Progress) -> SetUpdateState | None:
 def _stop_first_note(slots: Slots) -> str:
     """Returns the end of a status message, which is where users of the Docker API learn of a fallback."""
     started_ms = slots.context.service.update_status.started_at_unix_ms
-    new = (task for task in slots.context.tasks if task.meta.created_at_unix_ms >= started_ms)
-    return next((f"; stop-first used: {task.stop_first_reason}" for task in new if task.stop_first_reason), "")
+    for task in slots.context.tasks:
+        if task.meta.created_at_unix_ms >= started_ms and task.stop_first_reason:
+            return f"; stop-first used: {task.stop_first_reason}"
+    return ""
 
 
 def _failure(slots: Slots, config: UpdateConfig, progress: _Progress) -> str:

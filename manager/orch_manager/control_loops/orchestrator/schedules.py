@@ -34,11 +34,14 @@ _NEVER_MS: Final = 2**46
 
 def decide(context: ServiceContext, timers: Decisions) -> Service:
     """Returns a copy of a scheduled job with its runs brought up to date, and adds its deadlines to `timers`."""
-    service, now_ms = copy_of(context.service), context.now_ms
-    status, schedule = service.job_status, service.spec.schedule
+    service = copy_of(context.service)
+    now_ms = context.now_ms
+    status = service.job_status
+    schedule = service.spec.schedule
     running = serving_service(service) if has_fallback(service) else service
     if not status.runs and jobs.is_in_progress(running, context.tasks):
-        started_ms, reason = status.last_execution_unix_ms, "it started before the job had a schedule"
+        started_ms = status.last_execution_unix_ms
+        reason = "it started before the job had a schedule"
         status.runs.add(number=service.spec_version, started_at_unix_ms=started_ms, reason=reason)
     if run := active_run(service):
         _judge(service, run, context)
@@ -49,7 +52,9 @@ def decide(context: ServiceContext, timers: Decisions) -> Service:
         start_run(service, now_ms, "the previous run has ended", status.queued_due_unix_ms)
         status.queued_due_unix_ms = 0
     if status.handled_until_unix_ms > now_ms + defaults.SCHEDULE_CLOCK_RESET_MS:
-        status.handled_until_unix_ms, status.next_due_unix_ms = now_ms, _next_due_ms(schedule, now_ms)
+        # The clock was set far back. The job would otherwise not run until the clock had caught up.
+        status.handled_until_unix_ms = now_ms
+        status.next_due_unix_ms = _next_due_ms(schedule, now_ms)
     if not status.next_due_unix_ms:
         changed_ms = min(service.meta.updated_at_unix_ms or now_ms, now_ms)
         status.handled_until_unix_ms = max(changed_ms, status.handled_until_unix_ms)
@@ -64,7 +69,8 @@ def decide(context: ServiceContext, timers: Decisions) -> Service:
 
 def _after_outage(at_ms: int, context: ServiceContext) -> int:
     """Returns when to act on a deadline. If it passed during an outage, the nodes first get time to report."""
-    since_ms, delay_ms = context.leader_since_ms, defaults.SCHEDULE_MAKE_UP_DELAY_MS
+    since_ms = context.leader_since_ms
+    delay_ms = defaults.SCHEDULE_MAKE_UP_DELAY_MS
     return since_ms + delay_ms if at_ms < since_ms - delay_ms else at_ms
 
 
@@ -75,7 +81,8 @@ def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> No
         _stop(service, previous, now_ms, objects.RUN_OUTCOME_REPLACED, f"run {previous.number + 1} has started")
     if status.iteration:  # the first run keeps the version of the deploy
         service.spec_version += 1
-    status.iteration, status.last_execution_unix_ms = service.spec_version, now_ms
+    status.iteration = service.spec_version
+    status.last_execution_unix_ms = now_ms
     status.runs.add(number=service.spec_version, reason=reason, due_unix_ms=due_ms, started_at_unix_ms=now_ms)
     _trim(service)
     if not has_fallback(service):  # otherwise the wait is that of a candidate, and the run has the stable revision
@@ -88,7 +95,8 @@ def _is_run_waiting(service: Service) -> bool:
 
 def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
     """Ends the run in progress if its tasks are done or its time is up."""
-    slots, now_ms = current_run(service, context.tasks), context.now_ms
+    slots = current_run(service, context.tasks)
+    now_ms = context.now_ms
     is_working = any(slot.state is SlotState.ACTIVE for slot in slots.values()) or any(jobs.due_slots(context, slots))
     timeout_ms = service.spec.schedule.timeout_ms
     if is_suspended(service):
@@ -107,7 +115,8 @@ def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
 
 
 def _stop(service: Service, run: JobRun, now_ms: int, outcome: RunOutcome.ValueType, reason: str) -> None:
-    run.outcome, run.reason = outcome, reason
+    run.outcome = outcome
+    run.reason = reason
     _end(service, run, now_ms)
 
 
@@ -127,13 +136,16 @@ def _end(service: Service, run: JobRun, now_ms: int) -> None:
 
 def _handle_due_times(service: Service, now_ms: int) -> None:
     """Acts on the latest due time that has come, and reports the earlier ones as missed."""
-    status, schedule = service.job_status, service.spec.schedule
+    status = service.job_status
+    schedule = service.spec.schedule
     first_ms = status.next_due_unix_ms
     due_ms = _last_due_ms(schedule, first_ms, now_ms)
     is_new = _use_up(status, status.handled_until_unix_ms if due_ms == first_ms else due_ms - 1, due_ms)
-    status.handled_until_unix_ms, status.next_due_unix_ms = due_ms, _next_due_ms(schedule, now_ms)
+    status.handled_until_unix_ms = due_ms
+    status.next_due_unix_ms = _next_due_ms(schedule, now_ms)
     if due_ms > first_ms:
-        last_ms, reason = _last_due_ms(schedule, first_ms, due_ms - 1), "the cluster had no leader, or its clock jumped"
+        last_ms = _last_due_ms(schedule, first_ms, due_ms - 1)
+        reason = "the cluster had no leader, or its clock jumped"
         status.trouble.CopyFrom(_pass_over(service, objects.RUN_OUTCOME_MISSED, first_ms, last_ms, reason))
     previous = active_run(service)
     if not is_new:
@@ -151,10 +163,14 @@ def _handle_due_times(service: Service, now_ms: int) -> None:
 
 
 def _use_up(status: JobStatus, after_ms: int, due_ms: int) -> bool:
-    """Records that the clock has gone from `after_ms` to a due time. Returns False if it has been there before."""
+    """Records that the clock has gone from `after_ms` to a due time. Returns False if it has been there before.
+
+    A clock that is set back must not repeat a run. The spans are stored as one sorted list: start, end, start, end.
+    """
     bounds = list(status.used_spans_unix_ms)
     is_new = bisect_left(bounds, due_ms) % 2 == 0  # an odd position is inside a span
     low, high = bisect_left(bounds, after_ms), bisect_right(bounds, due_ms)
+    # The new span swallows the bounds within it. Its own are needed only where they lie outside every span.
     bounds[low:high] = [at_ms for at_ms, position in ((after_ms, low), (due_ms, high)) if position % 2 == 0]
     if len(bounds) > 2 * defaults.SCHEDULE_USED_SPANS:  # close the shortest gap, so that nothing is forgotten
         gap = min(range(1, len(bounds) - 1, 2), key=lambda end: bounds[end + 1] - bounds[end])
@@ -176,6 +192,7 @@ def _pass_over(service: Service, outcome: RunOutcome.ValueType, first_ms: int, l
 def _trim(service: Service) -> None:
     runs = service.job_status.runs
     if len(runs) > defaults.JOB_RUN_HISTORY:
+        # Skipped due times must not push the run in progress out of the history.
         del runs[1 if runs[0].outcome == objects.RUN_OUTCOME_RUNNING else 0]
 
 

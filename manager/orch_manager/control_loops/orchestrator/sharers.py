@@ -28,14 +28,16 @@ class SharerIndex:
     """The sharers of each service, which need a decision whenever it or one of its tasks changes."""
 
     def __init__(self) -> None:
+        #: By the name of a partner, the names of its sharers by ID.
         self._by_partner: dict[str, dict[str, str]] = {}
 
     def observe(self, old: Service | None, new: Service | None) -> None:
         """Notes a change to a service."""
-        for partner in _partner_names(old) & self._by_partner.keys():
-            self._by_partner[partner].pop(old.id if old else "", None)
-            if not self._by_partner[partner]:
-                del self._by_partner[partner]
+        if old:
+            for partner in _partner_names(old) & self._by_partner.keys():
+                self._by_partner[partner].pop(old.id, None)
+                if not self._by_partner[partner]:
+                    del self._by_partner[partner]
         if new:
             for partner in _partner_names(new):
                 self._by_partner.setdefault(partner, {})[new.id] = new.spec.annotations.name
@@ -50,13 +52,14 @@ class SharerIndex:
                     yield service_id
 
 
-def _partner_names(service: Service | None) -> set[str]:
-    return {partner_of(service.spec.task), partner_of(service.previous.spec.task)} - {""} if service else set()
+def _partner_names(service: Service) -> set[str]:
+    return {partner_of(service.spec.task), partner_of(service.previous.spec.task)} - {""}
 
 
 def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
     """Returns what a sharer waits for if its partner is gone, or has returned to a version without it."""
-    name, partner = partner_of(service.spec.task), partner_service(reader, service.spec)
+    name = partner_of(service.spec.task)
+    partner = partner_service(reader, service.spec)
     if not name:
         return None
     if partner is None or partner.pending_delete:
@@ -72,7 +75,8 @@ def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
 
 def follow_count(transaction: Transaction, service: Service) -> None:
     """Gives a sharer the number of tasks that its partner has."""
-    edited, partner = copy_of(service), partner_service(transaction, service.spec)
+    edited = copy_of(service)
+    partner = partner_service(transaction, service.spec)
     if missing := missing_partner(transaction, service):
         edited = with_obstacle(service, missing, transaction.now_unix_ms)
         if service.rolls_with_pod:
@@ -90,10 +94,12 @@ def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
     """Shows the rollout of its pod on a sharer. If the sharer has been restarted, it restarts the pod first."""
     service = context.service
     owner = rollout_members(transaction, service)[0]
-    if owner.id == service.id or (is_waiting(service) and not is_waiting(owner)):
+    waits_alone = is_waiting(service) and not is_waiting(owner)
+    if owner.id == service.id or waits_alone:
         return
     outdated = (task for task in context.tasks if task_states.should_run(task) and not belongs_to(task, service))
     pod_owners = (owner_task(transaction, task) for task in outdated)
+    # The owner's rollout would not replace an outdated task in a pod whose owner is up to date.
     if any(task.service_id == owner.id and is_open(task) and belongs_to(task, owner) for task in pod_owners):
         spec = copy_spec(owner.spec)
         spec.task.force_update += 1

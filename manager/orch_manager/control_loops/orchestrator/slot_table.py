@@ -1,4 +1,14 @@
-"""The tasks of a service by slot, and the questions that the decisions about them have in common."""
+"""The tasks of a service by slot, and the questions that the decisions about them have in common.
+
+A slot is the place of one replica: a number, or the node of a global service. Its tasks come and go. A task is:
+
+- *live* until it is told to stop, even if it has exited or has yet to start;
+- *outdated* if a rollout has to replace or resize it;
+- *deferred* if it must leave its node, but serves until another task can (`handover`).
+
+A rollout is *held* at its canaries and in a pause. The slots are then divided between the candidate and the stable
+revision, and a task is outdated only if it differs from the revision of its own slot.
+"""
 
 from __future__ import annotations
 
@@ -40,50 +50,62 @@ class Slots:
         if is_waiting(self.service):
             context = replace(context, service=serving_service(self.service))
         self.context = context
-        self.spec, self.version = context.service.spec, context.service.spec_version
+        self.spec = context.service.spec
+        self.version = context.service.spec_version
         #: The eligible nodes of a global service, or None for other modes.
         self.nodes: dict[str, None] | None = None
         self.desired_count = desired_replicas(context.service)
         if is_global(context.service):
             self.nodes = dict.fromkeys(eligible_nodes(context.service, context.nodes))
             self.desired_count = len(self.nodes) + len(context.resting)
+        #: The tasks of each slot, including its history.
         self.all: dict[Slot, list[Task]] = {}
+        #: The live tasks. A slot without any is left out.
         self.live: dict[Slot, list[Task]] = {}
         for task in context.tasks:
             slot = slot_of(task)
             self.all.setdefault(slot, []).append(task)
             if task_states.should_run(task):
                 self.live.setdefault(slot, []).append(task)
-        #: The slots that run the new version while its update is held. None if all of them should.
-        self.updated: set[Slot] | None = None
+        #: While the rollout is held, the slots that the candidate has. Otherwise None.
+        self.candidate_slots: set[Slot] | None = None
         if is_held(context.service):
-            usable = {*self.live, *range(1, self.desired_count + 1)} if self.nodes is None else self.nodes
-            tasks = {slot: self.all.get(slot, ()) for slot in filterfalse(context.resting.__contains__, usable)}
-            self.updated = candidate_slots(context.service, tasks, self.desired_count)
+            self.candidate_slots = self._choose_candidate_slots()
+
+    def _choose_candidate_slots(self) -> set[Slot]:
+        usable: Iterable[Slot] | None = self.nodes
+        if usable is None:
+            usable = {*self.live, *range(1, self.desired_count + 1)}
+        in_sample = filterfalse(self.context.resting.__contains__, usable)
+        tasks = {slot: self.all.get(slot, ()) for slot in in_sample}
+        return candidate_slots(self.context.service, tasks, self.desired_count)
 
     @cached_property
     def _reach(self) -> Reach:
-        is_first = (
+        is_in_first_batch = (
             shares_slots(self.service)
-            and not self.context.resting_done
+            and not self.context.resting_done  # a slot that is done has passed
             and not self.first_batch(self.context.tasks).has_passed()
         )
-        return Reach(self.all, self.updated, is_first)
+        return Reach(self.all, self.candidate_slots, is_in_first_batch)
 
     def revision_for(self, slot: Slot) -> AnyRevision | None:
         """Returns the revision of a slot's next task, or None if it gets none for now."""
         revision = revision_for(slot, self.service, self._reach)
-        if revision is None or revision is self.service or is_waiting(self.service):
+        if revision is None or revision is self.service:
             return revision
-        # A global service may have a node that only its candidate can use.
-        node = self.context.nodes.get(slot) if isinstance(slot, str) else None
-        return self.service if node and first_violated(constraints_of(revision.spec.task), node) else revision
+        if isinstance(slot, str) and not is_waiting(self.service):
+            node = self.context.nodes.get(slot)
+            if node is not None and first_violated(constraints_of(revision.spec.task), node):
+                return self.service  # only the candidate of this global service can use the node
+        return revision
 
     def takeover_time_ms(self, task: Task) -> int:
-        """Returns when a running task displaces the outdated one of its slot."""
-        if not shares_slots(self.service) or not belongs_to(task, self.service) or task.id in self.deferred:
+        """Returns when a running task displaces the outdated one of its slot. 0 means at once."""
+        is_candidate = shares_slots(self.service) and belongs_to(task, self.service)
+        if not is_candidate or task.id in self.deferred:
             return 0
-        if self.updated is None:  # the rollout is under way, so one task that has passed speaks for all
+        if self.candidate_slots is None:  # the rollout is under way, so one task that has passed speaks for all
             return self._first_takeover_ms
         return self.first_batch([task]).takeover_time_ms()
 
@@ -97,7 +119,7 @@ class Slots:
 
     def is_stable(self, slot: Slot) -> bool:
         """Returns whether a held rollout leaves a slot to the stable revision."""
-        return self.updated is not None and self.revision_for(slot) is not self.service
+        return self.candidate_slots is not None and self.revision_for(slot) is not self.service
 
     def version_of(self, slot: Slot) -> int:
         """Returns the `spec_version` of a slot's next task."""
@@ -112,12 +134,14 @@ class Slots:
         if isinstance(slot, int):
             return f"slot {slot}"
         node = self.context.nodes.get(slot)
-        return f"node {(node.description.hostname if node else '') or slot}"
+        hostname = node.description.hostname if node else ""
+        return f"node {hostname or slot}"
 
     def is_outdated(self, task: Task) -> bool:
         """Returns whether a task needs updating to the version of its slot."""
-        if self.updated is not None and self.is_stable(slot_of(task)):
+        if self.candidate_slots is not None and self.is_stable(slot_of(task)):
             return task.spec_version != self.context.service.previous.spec_version
+        # If its node has refused new limits, only a new task can get them.
         if task.spec_version != self.version or task_states.limits_error(task):
             return True
         return task.id in self.misplaced
@@ -133,6 +157,7 @@ class Slots:
         requirements = Requirements.from_task(Task(spec=self.spec.task))
         remaining = Counter(task.node_id for task in live if task.spec.placement == placement)
         moving = set()
+        # Where a node has too many, tasks of the latest version stay first. The others are outdated anyway.
         for task in sorted(changed, key=lambda task: (task.spec_version != self.version, task.slot, task.id)):
             node = self.context.nodes.get(task.node_id)
             is_full = 0 < placement.max_replicas_per_node <= remaining[task.node_id]
@@ -168,16 +193,13 @@ class Slots:
     def is_exhausted(self, slot: Slot) -> bool:
         """Returns whether the slot's last task has exited and the restart policy allows no replacement."""
         last = task_states.newest(self.all.get(slot, ()))
-        if (
-            last is None
-            or slot in self.live
-            or last.desired_state != task_states.SHUTDOWN
-            or last.spec_version != self.version_of(slot)
-            or last.status.state not in (task_states.COMPLETE, task_states.FAILED, task_states.REJECTED)
-        ):
+        if last is None or slot in self.live:
+            return False
+        has_exited = last.desired_state == task_states.SHUTDOWN and last.status.state in restart.EXIT_STATES
+        if not has_exited or last.spec_version != self.version_of(slot):  # another version gets its own attempts
             return False
         if self.nodes is None:
-            return True
+            return True  # a replacement would have been created in the same write as the shutdown
         # The task may have exited while its node was unreachable, before the policy was consulted.
         policy = self.restart_policy(slot)
         return not restart.decide_restart(last, self.all[slot], policy, last.status.timestamp_unix_ms).restart

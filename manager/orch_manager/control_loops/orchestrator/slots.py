@@ -1,5 +1,9 @@
 """Decides which tasks of a service to create, start and stop. The logic is pure and accepts any set of tasks.
 
+Tasks crash, nodes fail and users scale, also in the middle of a rollout. This module restores one working task in each
+slot. `rolling_update` only begins the replacement of outdated tasks, and this module completes it. `slot_table`
+explains the terms, and `_decide` has the order of the steps.
+
 The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /update):
 
 - A slot has one live task. In a start-first update or drain, the old task stays until the new one is running.
@@ -19,6 +23,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import count, filterfalse, islice
+from typing import NamedTuple
 
 from orch_manager.control_loops.orchestrator import handover, stable_version
 from orch_manager.control_loops.orchestrator.decisions import (
@@ -28,8 +33,9 @@ from orch_manager.control_loops.orchestrator.decisions import (
     ServiceContext,
     SetDesired,
     SetHandover,
+    slot_of_action,
 )
-from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
 from orch_manager.releases.first_batch import has_crashed_unchecked
 from orch_manager.releases.slots import (
@@ -49,13 +55,21 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, RestartPolicy
 
 
+class _Leaving(NamedTuple):
+    """A live task that is shut down in this round."""
+
+    task: Task
+    #: Why it must leave its node. Empty if it has exited by itself.
+    eviction: str
+
+
 def target_nodes(context: ServiceContext) -> set[str]:
     """Returns a global service's eligible nodes, plus those that keep their task but accept no new one."""
     occupied = {
         task.node_id
         for task in context.tasks
         if task_states.should_run(task)
-        and not eviction_reason(task, context)[0]
+        and not eviction_of(task, context).reason
         and not _constraint_problem(task, context)
     }
     return occupied.union(eligible_nodes(context.service, context.nodes))
@@ -64,13 +78,16 @@ def target_nodes(context: ServiceContext) -> set[str]:
 def _constraint_problem(task: Task, context: ServiceContext) -> str:
     """Returns why a global task's node violates the service's current constraints, or an empty string."""
     node = context.nodes.get(task.node_id)
-    broken = first_violated(constraints_of(context.service.spec.task), node) if node is not None else ""
-    return f"node {node.description.hostname or node.id} does not meet {broken}" if node is not None and broken else ""
+    if node is None:
+        return ""
+    broken = first_violated(constraints_of(context.service.spec.task), node)
+    return f"node {node.description.hostname or node.id} does not meet {broken}" if broken else ""
 
 
 def without_stable_tasks(context: ServiceContext) -> ServiceContext:
     """Returns the part of a service that its update acts on, without what `stable_version` splits off."""
-    return _split(context)[1]
+    _, rest = _split(context)
+    return rest
 
 
 def _split(context: ServiceContext) -> tuple[ServiceContext | None, ServiceContext]:
@@ -90,25 +107,23 @@ def decide(context: ServiceContext) -> Decisions:
             decisions.actions = [
                 each for each in decisions.actions if not (isinstance(each, Create) and each.is_stable)
             ]
-        own = _decide(Slots(stable))
-        decisions.actions += own.for_stable_revision().actions
-        if own.wake_ms is not None:
-            decisions.wake_at(own.wake_ms)
+        decisions.extend(_decide(Slots(stable)).for_stable_revision())
     return decisions
 
 
 def _decide(slots: Slots) -> Decisions:
     decisions = Decisions()
-    replaced = _replace_exited(slots, decisions)
-    _stop_duplicates(slots, decisions, replaced)
-    start_ready_tasks(slots, decisions, replaced)
-    _track_handovers(slots, decisions, replaced)
+    # `slots` does not change during a round, so later steps learn from this set which tasks are no longer live.
+    shut_down = _replace_exited(slots, decisions)
+    _stop_duplicates(slots, decisions, shut_down)
+    start_ready_tasks(slots, decisions, shut_down)
+    _track_handovers(slots, decisions, shut_down)
     if slots.nodes is None:
         _match_count(slots, decisions)
     else:
         _match_nodes(slots, slots.nodes, decisions)
     for position, action in enumerate(decisions.actions):
-        if isinstance(action, Create) and _awaits_old_task(slots, action.slot, replaced):
+        if isinstance(action, Create) and _awaits_old_task(slots, action.slot, shut_down):
             decisions.actions[position] = replace(action, desired_state=task_states.READY)
     return with_versions(slots, decisions)
 
@@ -124,9 +139,13 @@ def with_versions(slots: Slots, decisions: Decisions) -> Decisions:
     """Gives each new task the revision of its slot, and drops those of the slots that have none."""
     actions: list[Action] = []
     for action in decisions.actions:
-        if not isinstance(action, Create) or (revision := slots.revision_for(action.slot)) is slots.service:
+        if not isinstance(action, Create):
             actions.append(action)
-        elif revision is not None and not revision.has_completed:
+            continue
+        revision = slots.revision_for(action.slot)
+        if revision is slots.service:
+            actions.append(action)
+        elif revision is not None and not revision.has_completed:  # an earlier migration must not run again
             actions.append(replace(action, is_stable=True))
     decisions.actions = actions
     return decisions
@@ -147,9 +166,11 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
         is_surplus = _is_surplus(slots, slot)
         create, reason = None, "ended"
         if not (has_successor or is_surplus):
-            last, why = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
-            create, reason = replacement(slots, slot, last, why)
-        decisions.actions += [SetDesired(task, task_states.SHUTDOWN, why or reason) for task, why in leaving]
+            # If a slot loses two tasks at once, the up-to-date or else the newer one decides about the restart.
+            last = max(leaving, key=lambda each: (not slots.is_outdated(each.task), each.task.meta.created_at_unix_ms))
+            create, reason = replacement(slots, slot, last.task, last.eviction)
+        for task, eviction in leaving:
+            decisions.stop(task, eviction or reason)
         if create is not None:
             decisions.actions.append(create)
         if not is_surplus:
@@ -157,39 +178,47 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
     return shut_down
 
 
-def _leaving_tasks(slots: Slots, live: list[Task], decisions: Decisions) -> Iterator[tuple[Task, str]]:
+def _leaving_tasks(slots: Slots, live: list[Task], decisions: Decisions) -> Iterator[_Leaving]:
     """Yields the tasks to shut down now, with the reason unless they have exited. Sets timers for others."""
     context = slots.context
     for task in live:
-        problem, recheck_ms = eviction_reason(task, context)
+        eviction = eviction_of(task, context)
         if task_states.is_terminal(task):
-            may_repeat = not slots.is_outdated(task) or (
-                shares_slots(slots.service) and belongs_to(task, slots.service.previous)
-            )
-            if may_repeat and task_states.is_delayed(task, context.now_ms):
+            if _may_be_repeated(slots, task) and task_states.is_delayed(task, context.now_ms):
                 # It was rejected while being prepared in advance. The restart delay still applies.
                 decisions.wake_at(task.not_before_unix_ms)
             elif task.status.state == task_states.SHUTDOWN:  # its node has stopped it, so it has not failed
-                yield task, problem
+                yield _Leaving(task, eviction.reason)
             else:
-                yield task, ""
+                yield _Leaving(task, "")
         elif task.id in slots.deferred:
             decisions.wake_at(slots.deferred[task.id])
-        elif problem:
-            yield task, problem
-        elif recheck_ms:
-            decisions.wake_at(recheck_ms)
+        elif eviction.reason:
+            yield _Leaving(task, eviction.reason)
+        elif eviction.grace_end_ms:
+            decisions.wake_at(eviction.grace_end_ms)
+
+
+def _may_be_repeated(slots: Slots, task: Task) -> bool:
+    """Returns whether the replacement of a task may have the same revision."""
+    if not slots.is_outdated(task):
+        return True
+    return shares_slots(slots.service) and belongs_to(task, slots.service.previous)
 
 
 def _is_surplus(slots: Slots, slot: Slot) -> bool:
+    """Returns whether the service can do without a slot, so that its task needs no replacement."""
     if slots.nodes is None:
         return len(slots.live) + len(slots.context.resting) > slots.desired_count
     # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
     return slot not in slots.nodes
 
 
-def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> Iterator[Create]:
-    """Replaces the old task of a start-first rollout. The slot stays stable until the candidate takes over."""
+def _stand_ins(slots: Slots, slot: Slot, leaving: list[_Leaving]) -> Iterator[Create]:
+    """Replaces an old task that is lost while it serves beside an unproven candidate.
+
+    The slot still has a live task, so it would otherwise get none. It would then be down if the candidate failed.
+    """
     if not shares_slots(slots.service) or is_lost(slot, slots.service):
         return
     new = [task for task in slots.live[slot] if belongs_to(task, slots.service)]
@@ -197,33 +226,36 @@ def _stand_ins(slots: Slots, slot: Slot, leaving: list[tuple[Task, str]]) -> Ite
     has_taken_over = any(slots.takeover_time_ms(task) <= slots.context.now_ms for task in serving)
     if not new or has_taken_over or slots.is_stable(slot):
         return
-    for task, why in leaving:
+    for task, eviction in leaving:
         if not belongs_to(task, slots.service):
-            create, _ = _restart(slots, task, why, slots.service.previous.spec.task.restart)
+            create, _ = _restart(slots, task, eviction, slots.service.previous.spec.task.restart)
             if create is not None:
                 yield replace(create, is_stable=True)
 
 
 def _is_paused(slots: Slots) -> bool:
-    return slots.updated is not None and slots.context.service.update_status.state == UPDATE_STATE_PAUSED
+    return slots.candidate_slots is not None and slots.context.service.update_status.state == UPDATE_STATE_PAUSED
 
 
-def replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
-    """Returns the successor of a task that has ended or is moved (`why`), if it gets one, and the reason."""
-    create, reason = _restart(slots, task, why, slots.restart_policy(slot))
-    if create is not None and not why and task.spec_version != slots.version_of(slot):
+def replacement(slots: Slots, slot: Slot, task: Task, eviction: str) -> tuple[Create | None, str]:
+    """Returns the successor of a task that has ended or is evicted, if it gets one, and the reason."""
+    create, reason = _restart(slots, task, eviction, slots.restart_policy(slot))
+    is_restart = create is not None and not eviction
+    if is_restart and task.spec_version != slots.version_of(slot):
+        # Another version inherits neither the delay nor the count of failures.
         return Create(slot, "replaces a finished task of an older version"), reason
     return create, reason
 
 
-def _restart(slots: Slots, task: Task, why: str, policy: RestartPolicy) -> tuple[Create | None, str]:
-    context, slot = slots.context, slot_of(task)
+def _restart(slots: Slots, task: Task, eviction: str, policy: RestartPolicy) -> tuple[Create | None, str]:
+    context = slots.context
+    slot = slot_of(task)
     decision = restart.decide_restart(task, slots.all[slot], policy, context.now_ms)
     if not decision.restart:
         return None, f"not restarted: {decision.reason}"
-    if why:
+    if eviction:
         # The task is being moved and has not failed, so no delay or backoff applies.
-        return Create(slot, f"replaces a task: {why}"), why
+        return Create(slot, f"replaces a task: {eviction}"), eviction
     if not decision.delay_ms:
         return Create(slot, f"replaces: {decision.reason}", restart_count=decision.count), decision.reason
     until = context.now_ms + decision.delay_ms
@@ -236,34 +268,47 @@ def _restart(slots: Slots, task: Task, why: str, policy: RestartPolicy) -> tuple
 
 def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
     """Keeps one live task per slot. With start-first, the old task stays until the new one takes over."""
-
-    def rank(task: Task) -> tuple[bool, bool, int, int, str]:
-        stays, progress = task.id not in slots.deferred, 0 if task_states.is_terminal(task) else task.status.state
-        return stays, not slots.is_outdated(task), progress, -task.meta.created_at_unix_ms, task.id
-
     for live in slots.live.values():
         left = [task for task in live if task.id not in shut_down]
         if len(left) < 2 or {task.move.state for task in left} == {LEAVING, ARRIVING}:  # see `moves`
             continue
-        best, *others = sorted(left, key=rank, reverse=True)
+        best, *others = sorted(left, key=lambda task: _claim_to_slot(slots, task), reverse=True)
         for other in others:
-            is_older = other.id in slots.deferred or (slots.is_outdated(other) and not slots.is_outdated(best))
-            if is_older and slots.is_outdated(other) and _gives_way(slots, best):
-                decisions.actions.append(SetDesired(best, task_states.SHUTDOWN, "its update has failed"))
-                shut_down.add(best.id)
-                break
-            if is_older and (best.status.state != task_states.RUNNING or _is_last_stable(slots, other)):
-                continue
-            if is_older and slots.is_outdated(other) and slots.context.now_ms < slots.takeover_time_ms(best):
-                decisions.wake_at(slots.takeover_time_ms(best))
-                continue
-            decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
+            if _hands_over(slots, other, best):
+                is_update = slots.is_outdated(other)
+                if is_update and _gives_way(slots, best):
+                    decisions.stop(best, "its update has failed")
+                    shut_down.add(best.id)
+                    break
+                if best.status.state != task_states.RUNNING or _is_last_stable(slots, other):
+                    continue
+                if is_update and slots.context.now_ms < slots.takeover_time_ms(best):  # it has yet to pass
+                    decisions.wake_at(slots.takeover_time_ms(best))
+                    continue
+            decisions.stop(other, "another task has taken its slot")
             shut_down.add(other.id)
+
+
+def _claim_to_slot(slots: Slots, task: Task) -> tuple[bool, bool, int, int, str]:
+    """Returns a sort key. The task with the highest one keeps the slot."""
+    may_stay = task.id not in slots.deferred
+    is_up_to_date = not slots.is_outdated(task)
+    progress = 0 if task_states.is_terminal(task) else task.status.state
+    seniority = -task.meta.created_at_unix_ms
+    return may_stay, is_up_to_date, progress, seniority, task.id
+
+
+def _hands_over(slots: Slots, old: Task, new: Task) -> bool:
+    """Returns whether two tasks share a slot on purpose, in a start-first drain or update."""
+    if old.id in slots.deferred:
+        return True
+    return slots.is_outdated(old) and not slots.is_outdated(new)
 
 
 def _gives_way(slots: Slots, task: Task) -> bool:
     """Returns whether a paused candidate leaves its slot to the old task. It would get requests between its crashes."""
-    service, slot = slots.service, slot_of(task)
+    service = slots.service
+    slot = slot_of(task)
     if not _is_paused(slots) or not belongs_to(task, service):
         return False
     attempts = [each for each in slots.all[slot] if belongs_to(each, service)]
@@ -271,13 +316,15 @@ def _gives_way(slots: Slots, task: Task) -> bool:
     has_crashed = any(has_crashed_unchecked(each, service) for each in attempts)
     if task.status.state != task_states.RUNNING:
         return has_crashed
-    return (has_crashed or is_paused_by_failure(service)) and slots.context.now_ms < slots.takeover_time_ms(task)
+    has_failed = has_crashed or is_paused_by_failure(service)
+    return has_failed and slots.context.now_ms < slots.takeover_time_ms(task)
 
 
 def _is_last_stable(slots: Slots, task: Task) -> bool:
     """Returns whether the canaries would get all requests without a task, as they would just after scaling up."""
     service = slots.context.service
-    if not has_canary(service) or task.spec_version != service.previous.spec_version or task.id in slots.deferred:
+    is_beside_canary = has_canary(service) and task.spec_version == service.previous.spec_version
+    if not is_beside_canary or task.id in slots.deferred:
         return False
     others = [other for slot, live in slots.live.items() if slots.is_stable(slot) for other in live]
     return slots.desired_count > 1 and task_states.is_serving(task) and not any(map(task_states.is_serving, others))
@@ -286,7 +333,7 @@ def _is_last_stable(slots: Slots, task: Task) -> bool:
 def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
     """Marks the tasks that wait for another to take over, and creates the replacements of a start-first drain."""
     context = slots.context
-    replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
+    replaced = decisions.filled_slots()
     for slot, live in slots.live.items():
         left = [task for task in live if task.id not in shut_down]
         has_successor = len(left) > 1 or slot in replaced
@@ -294,11 +341,13 @@ def _track_handovers(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
         for task in left:
             is_deferred = task.id in slots.deferred
             is_successor = task.move.state == ARRIVING or (has_outdated and not slots.is_outdated(task))
-            is_active = is_deferred or (has_successor and task_states.is_serving(task) and not is_successor)
+            is_predecessor = has_successor and task_states.is_serving(task) and not is_successor
+            is_active = is_deferred or is_predecessor
             if is_active != bool(task.handover_since_unix_ms):
                 decisions.actions.append(SetHandover(task, is_active))
-            if is_deferred and not has_successor and handover.drains_start_first(context):
-                decisions.actions.append(Create(slot, f"replaces a task: {eviction_reason(task, context)[0]}"))
+            needs_successor = is_deferred and not has_successor
+            if needs_successor and handover.drains_start_first(context):
+                decisions.actions.append(Create(slot, f"replaces a task: {eviction_of(task, context).reason}"))
 
 
 # ---- tasks that wait in READY ------------------------------------------------------------------------
@@ -314,9 +363,8 @@ def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -
             if task.not_before_unix_ms > context.now_ms:
                 decisions.wake_at(task.not_before_unix_ms)
                 continue
-            since_ms = max(
-                task.meta.created_at_unix_ms or context.now_ms, task.not_before_unix_ms, context.leader_since_ms
-            )
+            created_ms = task.meta.created_at_unix_ms or context.now_ms  # a task of this step has no time yet
+            since_ms = max(created_ms, task.not_before_unix_ms, context.leader_since_ms)
             old = slots.stopping(slot, shut_down)
             give_up_waiting_ms = max((since_ms + restart.stop_wait_ms(other) for other in old), default=0)
             if context.now_ms < give_up_waiting_ms:
@@ -330,11 +378,11 @@ def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -
 
 def _match_nodes(slots: Slots, nodes: Iterable[str], decisions: Decisions) -> None:
     """Creates missing tasks on eligible nodes, and stops tasks on nodes that no longer qualify."""
-    replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
+    replaced = decisions.filled_slots()
     for node_id in nodes:
-        if node_id in slots.live or node_id in replaced or slots.is_exhausted(node_id):
-            continue
-        decisions.actions.append(Create(node_id, "created"))
+        is_occupied = node_id in slots.live or node_id in replaced or slots.is_exhausted(node_id)
+        if not is_occupied:
+            decisions.actions.append(Create(node_id, "created"))
     for live in slots.live.values():
         reason = _constraint_problem(live[0], slots.context)
         if reason:
@@ -342,17 +390,17 @@ def _match_nodes(slots: Slots, nodes: Iterable[str], decisions: Decisions) -> No
 
 
 def _match_count(slots: Slots, decisions: Decisions) -> None:
+    """Scales a replicated service up or down. New tasks take the lowest free slots."""
     desired = slots.desired_count
-    replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
+    replaced = decisions.filled_slots()
     # A slot whose task has exited and will not be restarted still counts as occupied.
     occupied = {*slots.live, *replaced, *filter(slots.is_exhausted, slots.all), *slots.context.resting}
     if len(occupied) > desired:
         _remove_slots(slots, decisions, set(_slots_to_remove(slots, occupied)[: len(occupied) - desired]))
         return
-    free = islice(
-        filterfalse(occupied.__contains__, count(1)), min(desired - len(occupied), slots.context.most_created)
-    )
-    decisions.actions += [Create(slot, "created") for slot in free]
+    missing = min(desired - len(occupied), slots.context.most_created)
+    free_slots = filterfalse(occupied.__contains__, count(1))
+    decisions.actions += [Create(slot, "created") for slot in islice(free_slots, missing)]
 
 
 def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
@@ -364,8 +412,8 @@ def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
     if stays_with_volumes(slots.spec.task):
         # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
         return sorted(occupied, reverse=True)
-    if slots.updated and not _is_paused(slots):
-        occupied = occupied - slots.updated
+    if slots.candidate_slots and not _is_paused(slots):
+        occupied = occupied - slots.candidate_slots
     node_of: dict[Slot, str] = {}
     for slot, live in slots.live.items():
         for task in live:
@@ -382,12 +430,12 @@ def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
 
 
 def _remove_slots(slots: Slots, decisions: Decisions, removed: set[Slot]) -> None:
-    decisions.actions = [
-        action
-        for action in decisions.actions
-        if not (isinstance(action, Create) and action.slot in removed)
-        and not (isinstance(action, SetDesired) and slot_of(action.task) in removed)
-    ]
+    """Removes all tasks of some slots, and drops the starts and stops that this round has decided for them."""
+
+    def is_obsolete(action: Action) -> bool:
+        return isinstance(action, Create | SetDesired) and slot_of_action(action) in removed
+
+    decisions.actions = [action for action in decisions.actions if not is_obsolete(action)]
     reason = "the service is idle" if slots.service.idle_since_unix_ms else "the service was scaled down"
     for slot in sorted(removed):
         decisions.actions += [

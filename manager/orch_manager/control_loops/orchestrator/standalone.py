@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
-from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext
+from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.control_loops.orchestrator.slots import start_ready_tasks
 from orch_manager.state import task_states
@@ -16,12 +16,13 @@ from orch_proto.objects_pb2 import Task
 
 def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a container."""
-    spec, decisions = context.service.spec, Decisions()
+    spec = context.service.spec
+    decisions = Decisions()
     last = _last_task(context)
     is_stopped = spec.standalone_state == task_states.SHUTDOWN
     for task in filter(task_states.should_run, context.tasks):
         if task is not last or is_stopped:
-            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, "the container was stopped"))
+            decisions.stop(task, "the container was stopped")
     if last is None and not is_stopped:
         # The previous run must first release its ports and addresses.
         if not decisions.actions and not Slots(context).stopping(1, set()):
@@ -33,7 +34,8 @@ def decide(context: ServiceContext) -> Decisions:
 
 def removal_time_ms(context: ServiceContext) -> int | None:
     """Returns when to remove a container that was created with ``--rm``, or None while it is in use."""
-    spec, last = context.service.spec, _last_task(context)
+    spec = context.service.spec
+    last = _last_task(context)
     if not spec.task.standalone.auto_remove:
         return None
     if spec.standalone_state == task_states.READY:
@@ -53,13 +55,14 @@ def _keep_running(context: ServiceContext, task: Task, decisions: Decisions) -> 
     """Starts a waiting task, and applies the restart policy to one that has exited or must leave its node."""
     if not task_states.should_run(task):
         return
-    eviction, _ = eviction_reason(task, context)
-    if task_states.is_delayed(task, context.now_ms) or not (eviction or task_states.is_terminal(task)):
+    eviction = eviction_of(task, context).reason
+    has_ended = bool(eviction) or task_states.is_terminal(task)
+    if task_states.is_delayed(task, context.now_ms) or not has_ended:
         if all(attachment.addresses for attachment in task.networks):  # the allocator adds the fixed ones first
             start_ready_tasks(Slots(context), decisions, set())
         return
     decision = restart.decide_restart(task, context.tasks, context.service.spec.task.restart, context.now_ms)
-    decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, eviction or decision.reason))
+    decisions.stop(task, eviction or decision.reason)
     if decision.restart and not context.service.spec.task.standalone.stays_stopped:
         not_before_ms = context.now_ms + decision.delay_ms
         decisions.actions.append(

@@ -70,7 +70,8 @@ class Turn:
     def apply(self, decisions: Decisions) -> bool:
         """Applies decisions. Returns False if the transaction is full and the rest must wait for the next step."""
         self.wake_at(decisions.wake_ms)
-        service, actions = self.service, decisions.actions
+        service = self.service
+        actions = decisions.actions
         for position, action in enumerate(actions):
             # A task's shutdown and its replacement must be committed together.
             is_paired = isinstance(action, SetDesired | SetMove) and any(

@@ -76,6 +76,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     if action.is_stable:
         service = without_candidate(service)
     elif takes_volumes(action.slot, service):
+        # The candidate may convert the files, so the stable revision of its pod must never return to this slot.
         for member in rollout_members(transaction, transaction.edit(Service, service.id)):
             if has_fallback(member) and not is_lost(action.slot, member):
                 edited = copy_of(member)
@@ -93,9 +94,11 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     if action.move:
         task.node_id = action.move.node_id
         task.move.CopyFrom(action.move)
-    if is_standalone(service) and (old := task_states.newest(earlier := transaction.find(Task, service_id=service.id))):
-        task_states.pin_to_files(task, earlier)
-        carry_over(old, task, is_restart=bool(action.not_before_ms))
+    if is_standalone(service):
+        earlier = transaction.find(Task, service_id=service.id)
+        if old := task_states.newest(earlier):
+            task_states.pin_to_files(task, earlier)
+            carry_over(old, task, is_restart=bool(action.not_before_ms))
     transaction.stage(task)
 
 
@@ -140,7 +143,8 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
     current = transaction.get(Service, service.id)
     assert current is not None
     members = rollout_members(transaction, current)
-    if change.roll_back and (obstacle := rollback_obstacle(members)):
+    obstacle = rollback_obstacle(members) if change.roll_back else ""
+    if obstacle:
         message = f"update paused: {change.failure}; {obstacle}"
         change = rolling_update.SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, message)
     if change.roll_back:
@@ -149,14 +153,17 @@ def write_update_state(transaction: Transaction, service: Service, change: rolli
         for sharer in filter(has_fallback, members[1:]):
             transaction.stage(with_automatic_rollback(transaction, sharer, change.message, transaction.now_unix_ms))
         edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
-        if not service.is_retiring and (stack := transaction.get(Stack, service.stack_id)):
+        stack = transaction.get(Stack, service.stack_id)
+        if stack is not None and not service.is_retiring:  # a retiring service is not part of the current version
             set_outcome(transaction, stack, RELEASE_OUTCOME_ROLLED_BACK)
     else:
         edited = copy_of(current)
-        edited.update_status.state, edited.update_status.message = change.state, change.message
+        edited.update_status.state = change.state
+        edited.update_status.message = change.message
     status = edited.update_status
     status.unplaced_before = max(status.unplaced_before, change.unplaced_before)
-    status.canary = status.canary if change.canary is None else change.canary
+    if change.canary is not None:
+        status.canary = change.canary
     if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
         status.completed_at_unix_ms = transaction.now_unix_ms
         status.ClearField("canary")

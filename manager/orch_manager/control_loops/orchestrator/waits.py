@@ -1,0 +1,94 @@
+"""Ends the waits of services for their dependencies. `releases.dependencies` has the rules.
+
+A dependency may have thousands of tasks. So its readiness is cached, and only the slots that change are read again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from orch_manager.control_loops.orchestrator import (
+    sharers,
+)
+from orch_manager.control_loops.orchestrator.decisions import (
+    ServiceContext,
+)
+from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
+from orch_manager.releases import dependencies
+from orch_manager.releases.pods import pod_obstacle, waiting_together
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import Slot, is_global, slot_of
+from orch_model.services.revisions import is_waiting
+from orch_proto.objects_pb2 import Node, Service, Task
+
+
+class DependencyWaits:
+    """Knows which services wait for which, and how ready the awaited ones are."""
+
+    def __init__(self) -> None:
+        #: The IDs of the waiting services with a dependency that has changed, in order.
+        self.woken: dict[str, None] = {}
+        #: The IDs of the services that wait for others, by the name of each dependency.
+        self._waiting: dict[str, dict[str, None]] = {}
+        self._readiness: dict[str, dependencies.Readiness] = {}
+
+    def add(self, service: Service) -> None:
+        """Notes what a service waits for, if it waits."""
+        if is_waiting(service):
+            for dependency in service.spec.depends_on:
+                self._waiting.setdefault(dependency.service, {})[service.id] = None
+
+    def remove(self, service: Service) -> None:
+        """Undoes `add`."""
+        for name in {item.service for item in service.spec.depends_on} & self._waiting.keys():
+            self._waiting[name].pop(service.id, None)
+            if not self._waiting[name]:
+                del self._waiting[name]
+
+    def wake_dependents(self, name: str) -> None:
+        """Adds the services that wait for the named one to `woken`."""
+        if name in self._waiting:
+            self.woken.update(self._waiting[name])
+
+    def touch(self, service_id: str, slot: Slot) -> None:
+        """Notes that a task of a slot, or its node, has changed."""
+        if readiness := self._readiness.get(service_id):
+            readiness.changed.add(slot)
+
+    def forget_readiness(self, service_id: str) -> None:
+        """Makes the next check read all slots of a service."""
+        self._readiness.pop(service_id, None)
+
+    def check(self, transaction: Transaction, service: Service) -> None:
+        """Updates or ends the wait of a service, and of its pod."""
+        members = waiting_together(transaction, service)
+        if dependencies.is_abandoned(members[0]):
+            return
+        found = sharers.missing_partner(transaction, members[0])
+        if found is None:
+            found = pod_obstacle(transaction, members, partial(self._dependency, transaction))
+        for member in members:
+            if found is None or found.message != member.wait.message:
+                transaction.stage(dependencies.with_obstacle(member, found, transaction.now_unix_ms))
+
+    def _dependency(self, transaction: Transaction, name: str) -> tuple[Service, dependencies.Readiness] | None:
+        service = next(iter(transaction.find(Service, name=name)), None)
+        if service is None:
+            return None
+        if (readiness := self._readiness.get(service.id)) is None:
+            used = map(slot_of, transaction.find(Task, service_id=service.id))
+            readiness = self._readiness[service.id] = dependencies.Readiness(used)
+        for slot in list(readiness.changed):
+            tasks = transaction.find(Task, slot=(service.id, slot))
+            if is_global(service) and not _counts_node(transaction, service, str(slot), tasks):
+                tasks = []  # they must not stand in for those of a node that counts
+            readiness.record(service, slot, tasks)
+        return service, readiness
+
+
+def _counts_node(transaction: Transaction, service: Service, node_id: str, tasks: Sequence[Task]) -> bool:
+    """Returns whether a node, which has these tasks, counts towards a global service."""
+    node = transaction.get(Node, node_id)
+    nodes = {node_id: node} if node else {}
+    return bool(global_nodes(ServiceContext(service, tasks, nodes, transaction.now_unix_ms)))
