@@ -32,7 +32,8 @@ def set_autoscaled(service: Service, replicas: int, reason: str) -> None:
     """Changes the count of an editable service, and records why. It makes no new version."""
     if replicas != service.spec.mode.replicated.replicas:
         service.spec.mode.replicated.replicas = replicas
-        service.autoscale.changes, service.autoscale.reason = service.autoscale.changes + 1, reason
+        service.autoscale.changes = service.autoscale.changes + 1
+        service.autoscale.reason = reason
 
 
 def was_autoscaled(old: Service, new: Service) -> bool:
@@ -49,27 +50,31 @@ def cpu_basis(task: TaskSpec) -> tuple[float, str]:
     """Returns the cores that a CPU target is a share of, and their name."""
     if reserved := task.resources.reservations.nano_cpus / 1e9:
         return reserved, "its CPU reservation"
-    return (limit, "its CPU limit") if (limit := _cpu_limit(task)) else (1.0, "one core")
+    if limit := _cpu_limit(task):
+        return limit, "its CPU limit"
+    return 1.0, "one core"
 
 
 def autoscale_problem(spec: ServiceSpec, *, is_routed: bool) -> str:
     """Returns what is wrong with the autoscaling of a replicated service and what to do, or an empty string."""
-    config, limit = spec.autoscale, _cpu_limit(spec.task)
+    config = spec.autoscale
+    if not config.min_replicas:
+        return "autoscale needs a min of at least 1: use idle_after to scale to zero"
+    if config.max_replicas < config.min_replicas:
+        return f"autoscale needs a max of at least its min: write max: {config.min_replicas + 4}, for example"
+    return _target_problem(spec, is_routed=is_routed)
+
+
+def _target_problem(spec: ServiceSpec, *, is_routed: bool) -> str:
+    config = spec.autoscale
+    if not config.cpu_share and not config.requests_per_second:
+        return "autoscale needs a target above 0: add cpu: 70% or requests: 50"
+    if config.cpu_share and config.requests_per_second:
+        return "autoscale takes one target: remove cpu or requests"
+    if config.requests_per_second and not is_routed:
+        return "only requests to routes are counted: add a route, or use a cpu target"
     threshold = config.cpu_share * (1 + tolerance(config))
-    problems = {
-        "autoscale needs a min of at least 1: use idle_after to scale to zero": not config.min_replicas,
-        f"autoscale needs a max of at least its min: write max: {config.min_replicas + 4}, for example": (
-            config.max_replicas < config.min_replicas
-        ),
-        "autoscale needs a target above 0: add cpu: 70% or requests: 50": not (
-            config.cpu_share or config.requests_per_second
-        ),
-        "autoscale takes one target: remove cpu or requests": config.cpu_share and config.requests_per_second,
-        "only requests to routes are counted: add a route, or use a cpu target": (
-            config.requests_per_second and not is_routed
-        ),
-        f"autoscale adds replicas above {format_share(threshold)}, which the CPU limit prevents: lower cpu": (
-            0 < limit <= threshold * cpu_basis(spec.task)[0]
-        ),
-    }
-    return next((text for text, applies in problems.items() if applies), "")
+    cores, _ = cpu_basis(spec.task)
+    if 0 < _cpu_limit(spec.task) <= threshold * cores:
+        return f"autoscale adds replicas above {format_share(threshold)}, which the CPU limit prevents: lower cpu"
+    return ""

@@ -88,7 +88,8 @@ def parse(text: str) -> Constraint:
         raise ConstraintSyntaxError(
             f"'{text}' is not a valid constraint: write KEY==VALUE or KEY!=VALUE, for example node.role==manager"
         )
-    key, value = match["key"], match["value"]
+    key = match["key"]
+    value = match["value"]
     lowered = key.lower()
     if lowered in _PLAIN_KEYS:
         key = lowered

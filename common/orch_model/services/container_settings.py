@@ -115,7 +115,8 @@ def log_limits(driver: LogDriver) -> tuple[int, int] | None:
         raise ValueError(problem)
     if driver.name == "none":
         return None
-    size_bytes, files = defaults.LOG_MAX_SIZE_BYTES, defaults.LOG_MAX_FILES
+    size_bytes = defaults.LOG_MAX_SIZE_BYTES
+    files = defaults.LOG_MAX_FILES
     if (size := driver.options.get("max-size", "")) not in UNSET_LOG_OPTION:
         try:
             size_bytes = parse_size_bytes(size)
@@ -184,7 +185,8 @@ def _process_problems(container: ContainerSpec) -> Iterator[str]:
 
 def _command_problems(container: ContainerSpec) -> Iterator[str]:
     hooks = (*container.post_start, *container.pre_stop)
-    if container.entrypoint_set and [*container.entrypoint[:1], *container.args[:1]][:1] == [""]:
+    command = container.entrypoint or container.args
+    if container.entrypoint_set and command[:1] == [""]:
         yield "the name of the program is empty: to clear the image's entrypoint, use an empty list"
     if not all(hook.command for hook in hooks):
         yield "a hook needs a command to run"
@@ -215,9 +217,11 @@ def seccomp_problem(profile: str | bytes) -> str:
 
 def _isolation_problems(task: TaskSpec) -> Iterator[str]:
     container = task.container
-    namespaces, seccomp = container.namespaces, container.privileges.seccomp
+    namespaces = container.namespaces
+    seccomp = container.privileges.seccomp
     for field, mode in namespaces.ListFields():
-        if mode not in ("private", "host") and not (field.name == "network" and (mode == "none" or partner_of(task))):
+        is_network_mode = field.name == "network" and (mode == "none" or partner_of(task))
+        if mode not in ("private", "host") and not is_network_mode:
             yield f"{field.name} namespace {mode!r} is not supported: use host or private"
     if namespaces.network in ("host", "none") and task.networks:
         yield f"the network {namespaces.network} cannot be combined with others"

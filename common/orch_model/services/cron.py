@@ -28,11 +28,15 @@ def due_times(schedule: ScheduleConfig, after_ms: int) -> Iterator[int]:
     """Yields the due times of a valid schedule that are later than `after_ms`, as Unix time in milliseconds."""
     start = datetime.fromtimestamp(after_ms // 1000, _zone(schedule.time_zone))
     cron = _SHORTHANDS.get(schedule.cron, schedule.cron)
+    # With "*" as its minute or hour, a job follows the clock. One with a fixed time runs once when the clock changes.
     is_interval = any(field.startswith("*") for field in cron.split()[:2])
-    for due in _shown_by_the_clock(cron, start) if is_interval else CronSim(cron, start):
+    matches = _shown_by_the_clock(cron, start) if is_interval else CronSim(cron, start)
+    for due in matches:
+        due_ms = int(due.timestamp()) * 1000
         # cronsim names a time twice if several fall into a skipped hour, and looks back within a repeated one.
-        if (due_ms := int(due.timestamp()) * 1000) > after_ms:
-            yield (after_ms := due_ms)
+        if due_ms > after_ms:
+            after_ms = due_ms
+            yield due_ms
 
 
 def _shown_by_the_clock(cron: str, start: datetime) -> Iterator[datetime]:
@@ -58,7 +62,8 @@ def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         return
     if spec.mode.WhichOneof("mode") not in JOB_MODES:
         yield "", "only a job can have a schedule: set deploy.mode to replicated-job or global-job"
-    cron, zone = spec.schedule.cron, spec.schedule.time_zone
+    cron = spec.schedule.cron
+    zone = spec.schedule.time_zone
     if reason := _invalid_cron_reason(_SHORTHANDS.get(cron, cron)):
         advice = 'write minute, hour, day, month and weekday, such as "0 3 * * *"'
         yield "cron", f"{cron!r} is not a valid cron expression ({reason}): {advice}"

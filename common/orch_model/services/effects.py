@@ -33,7 +33,8 @@ _PLATFORMS: Final = "task.placement.platforms"
 
 def _declared(descriptor: Any, prefix: str = "") -> Iterator[tuple[str, Effect.ValueType]]:
     for field in descriptor.fields:
-        path, effect = prefix + field.name, field.GetOptions().Extensions[options_pb2.effect]
+        path = prefix + field.name
+        effect = field.GetOptions().Extensions[options_pb2.effect]
         if effect == EFFECT_REPLACES and field.message_type and not field.is_repeated:
             inner = dict(_declared(field.message_type, f"{path}."))
             if set(inner.values()) - {EFFECT_REPLACES}:
@@ -108,7 +109,8 @@ def copy_field(source: Message, target: Message, path: str) -> None:
     origin, name = _locate(source, path)
     holder, _ = _locate(target, path)
     holder.ClearField(name)
-    field, value = origin.DESCRIPTOR.fields_by_name[name], getattr(origin, name)
+    field = origin.DESCRIPTOR.fields_by_name[name]
+    value = getattr(origin, name)
     if field.has_presence and not origin.HasField(name):
         return
     if field.is_repeated:

@@ -61,7 +61,9 @@ def concurrent_tasks(spec: ServiceSpec) -> int:
 def most_tasks(spec: ServiceSpec) -> int:
     """Like `concurrent_tasks`, at the size to which a service can grow without another request."""
     is_stopped = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
-    return concurrent_tasks(spec) if is_stopped else spec.autoscale.max_replicas or concurrent_tasks(spec)
+    if is_stopped:  # the autoscaler leaves it at 0
+        return 0
+    return spec.autoscale.max_replicas or concurrent_tasks(spec)
 
 
 def monitor_ms(config: UpdateConfig) -> int:

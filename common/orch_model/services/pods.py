@@ -47,7 +47,10 @@ def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str
     or once it is too long for a pod.
     """
     names: list[str] = []
-    while (name := partner_of(spec.task)) and name not in names and len(names) < defaults.POD_SERVICES:
+    while len(names) < defaults.POD_SERVICES:
+        name = partner_of(spec.task)
+        if not name or name in names:
+            break
         names.append(name)
         spec = specs.get(name, ServiceSpec())
     return names
@@ -55,7 +58,9 @@ def partners_of(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str
 
 def replacement_reason(task: Task) -> str:
     """Returns why a sharer has asked for this owner's pod to be replaced, or an empty string."""
-    return task.replaced_for and f"{task.replaced_for}, which is in its pod, needs a new version or another node"
+    if not task.replaced_for:
+        return ""
+    return f"{task.replaced_for}, which is in its pod, needs a new version or another node"
 
 
 def sharer_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:

@@ -31,10 +31,12 @@ def parse_http_check(text: str) -> HttpCheck:
     match = re.fullmatch(r"(?s)((?:http://)?(?:localhost|127\.0\.0\.1))?:?([0-9]*)(/.*)?", text)
     if match is None:
         raise ValueError("a check reaches only its own task, over plain HTTP: write PORT/PATH, such as 8080/healthz")
-    if not _PATH.fullmatch(path := match[3] or "/"):
+    host, port, path = match.groups()
+    path = path or "/"
+    if not _PATH.fullmatch(path):
         raise ValueError(_PATH_RULE)
-    default_port = 80 if match[1] else 0  # as in any URL
-    return HttpCheck(port=parse_port(match[2]) if match[2] else default_port, path=path)
+    default_port = 80 if host else 0  # as in any URL
+    return HttpCheck(port=parse_port(port) if port else default_port, path=path)
 
 
 def set_port_check(health: HealthConfig, text: str) -> None:

@@ -113,5 +113,7 @@ def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[S
     """Yields the specs that a rollback of one of these services or stacks can restore."""
     yield from (service.previous.spec for service in services if can_roll_back(service) and not service.pending_delete)
     for stack in stacks:
-        for version in filter(version_has_run, () if stack.pending_delete else (stack.current, *stack.history)):
+        if stack.pending_delete:
+            continue
+        for version in filter(version_has_run, (stack.current, *stack.history)):
             yield from version.spec.services

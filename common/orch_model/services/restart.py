@@ -128,7 +128,8 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
         return RestartDecision(restart=True, delay_ms=0, count=0, reason=f"task {state_reason(task)}")
     if policy.max_attempts:
         done = restarts_so_far(history, task.spec_version, policy.window_ms, now_ms)
-        done = task.restart_count if has_outlasted_history(task, policy) else done
+        if has_outlasted_history(task, policy):
+            done = task.restart_count
         if done >= policy.max_attempts:
             return RestartDecision(
                 restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, reaching max_attempts"

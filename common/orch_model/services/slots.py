@@ -44,10 +44,10 @@ def not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tupl
         if last.status.state == TASK_STATE_COMPLETE:
             if never_restarts or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
                 done.append(last)
-        elif last.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and (
-            never_restarts or 0 < policy.max_attempts < len(tasks) or has_outlasted_history(last, policy)
-        ):
-            exhausted.append(last)
+        elif last.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED):
+            has_used_attempts = 0 < policy.max_attempts < len(tasks) or has_outlasted_history(last, policy)
+            if never_restarts or has_used_attempts:
+                exhausted.append(last)
     return done, exhausted
 
 
@@ -58,9 +58,8 @@ def has_finished_its_work(task: Task) -> bool:
         RestartCondition.RESTART_CONDITION_NONE,
         RestartCondition.RESTART_CONDITION_ON_FAILURE,
     )
-    return task.desired_state <= TASK_STATE_SHUTDOWN and (
-        runs_once or policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
-    )
+    is_periodic = policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
+    return task.desired_state <= TASK_STATE_SHUTDOWN and (runs_once or is_periodic)
 
 
 def given_up_at_ms(node: Node, spec: TaskSpec) -> int:

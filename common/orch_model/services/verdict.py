@@ -27,6 +27,7 @@ from orch_model.services.modes import (
     slot_of,
 )
 from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests, has_candidate
+from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.slots import has_finished_its_work, is_current, is_unplaced, not_restarted
 from orch_proto import defaults
@@ -45,7 +46,6 @@ _RANKS: Final = (
     objects.CAUSE_UNPLACED,
     objects.CAUSE_NODE_DOWN,
 )
-_EXITS: Final = (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,8 @@ def start_trial_of_count(service: Service, now_ms: int) -> None:
     """Works like `start_trial` for another number of replicas, which does not undo what requests have shown."""
     if fails_requests(service):
         return
-    figures, giver_id = deepcopy(service.trial.figures), service.trial.giver_id
+    figures = deepcopy(service.trial.figures)
+    giver_id = service.trial.giver_id
     start_trial(service, now_ms)
     service.trial.giver_id = giver_id
     if figures.requests:
@@ -140,7 +141,8 @@ def _judge_slots(evidence: Evidence, desired: int) -> Verdict:
         if awaits_promotion(service) and not unproven:
             return Verdict(objects.RELEASE_OUTCOME_CANARY)
     elif proven >= desired:
-        if is_judged_by_requests(service) or (service.trial.giver_id and not failed):
+        is_compared_with_giver = service.trial.giver_id and not failed
+        if is_judged_by_requests(service) or is_compared_with_giver:  # its answers can still fail it
             return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
         return Verdict(objects.RELEASE_OUTCOME_MONITORED if is_rolling else objects.RELEASE_OUTCOME_SUCCEEDED)
@@ -160,7 +162,8 @@ def _unproven_verdict(service: Service, slots: Sequence[_Unproven]) -> Verdict:
     if service.outcome == objects.RELEASE_OUTCOME_FAILED:
         return Verdict(service.outcome, service.trial.cause, service.trial.task_id, review_at_ms)
     has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
-    if (has_worked or service.outcome == objects.RELEASE_OUTCOME_CANARY) and worst.cause != objects.CAUSE_RESTARTING:
+    was_good = has_worked or service.outcome == objects.RELEASE_OUTCOME_CANARY
+    if was_good and worst.cause != objects.CAUSE_RESTARTING:
         # Waking, autoscaling and drains start tasks too, but cast no doubt on the version.
         return Verdict(service.outcome, review_at_ms=review_at_ms)
     return Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
@@ -217,7 +220,7 @@ def _is_watched_longer(service: Service) -> bool:
 
 def last_exit(tasks: Iterable[Task]) -> Task | None:
     """Returns the latest task that has ended by itself."""
-    exited = (task for task in tasks if task.status.state in _EXITS)
+    exited = (task for task in tasks if task.status.state in EXIT_STATES)
     return max(exited, key=lambda task: (task.status.timestamp_unix_ms, task.restart_count), default=None)
 
 
@@ -233,11 +236,13 @@ def _service_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
     for task in evidence.tasks:
         if task.desired_state != types.TASK_STATE_REMOVE:
             by_slot[slot_of(task)].append(task)
-    proven, unproven = 0, []
+    proven = 0
+    unproven = []
     for tasks in by_slot.values():
         live = [task for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING]
-        if findings := [_examine(task, tasks, evidence) for task in live if belongs_to(task, service)]:
-            # A slot has two such tasks while one moves to another node.
+        findings = [_examine(task, tasks, evidence) for task in live if belongs_to(task, service)]
+        if findings:
+            # A slot has two such tasks while one moves to another node. Either can prove it.
             if findings[0] and all(findings):
                 unproven.append(findings[0])
             else:
@@ -253,7 +258,8 @@ def _service_slots(evidence: Evidence) -> tuple[int, list[_Unproven]]:
 
 def _examine(task: Task, slot_tasks: Sequence[Task], evidence: Evidence) -> _Unproven | None:
     """Returns why a live task does not prove its slot yet, or None if it does."""
-    service, now_ms = evidence.service, evidence.now_ms
+    service = evidence.service
+    now_ms = evidence.now_ms
     if evidence.is_down(task.node_id):
         return _Unproven(objects.CAUSE_NODE_DOWN, task.id)
     if has_lasted(task, service, now_ms) or is_periodic(task, slot_tasks):
@@ -284,9 +290,11 @@ def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
 
 def _is_crash_loop(replacement: Task, evidence: Evidence) -> bool:
     """Returns whether a restarted task is no longer worth waiting for. It was created when its predecessor crashed."""
-    service, trial = evidence.service, evidence.service.trial
+    service = evidence.service
+    trial = evidence.service.trial
     crashed_ms = replacement.meta.created_at_unix_ms or evidence.now_ms
-    is_earlier, is_excused = crashed_ms <= trial.since_unix_ms, crashed_ms <= trial.excused_until_unix_ms
+    is_earlier = crashed_ms <= trial.since_unix_ms
+    is_excused = crashed_ms <= trial.excused_until_unix_ms
     free_restarts = defaults.RESTART_BACKOFF_FREE if is_job(service) else 1
     if replacement.restart_count > free_restarts and not (is_earlier or is_excused):
         return True

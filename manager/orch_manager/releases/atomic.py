@@ -47,13 +47,15 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
 
     def is_stopped(service: Service) -> bool:
         status = service.update_status
-        return status.state in PAUSED or (status.state in ROLLBACK_STATES and status.started_at_unix_ms >= since_ms)
+        is_rolled_back = status.state in ROLLBACK_STATES and status.started_at_unix_ms >= since_ms
+        return status.state in PAUSED or is_rolled_back
 
     def last_crash(service: Service) -> Task | None:
         failed = filter(task_states.has_failed, reader.find(Task, service_id=service.id))
         return last_exit(task for task in failed if task.status.timestamp_unix_ms >= since_ms)
 
     def blame(service: Service) -> tuple[bool, ...]:
+        """Returns a sort key. The service with the highest one is the most likely cause."""
         has_failed = service.outcome in UNSUCCESSFUL or is_stopped(service)
         # All members of a pod stop together, and the crash of a partner also ends its sharers.
         has_crashed = has_failed and last_crash(service) is not None

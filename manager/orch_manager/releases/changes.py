@@ -27,10 +27,7 @@ from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus
 def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False) -> Service:
     """Returns a copy of a service with another spec."""
     if is_standalone(service):  # a container has no revisions
-        edited = copy_of(service)
-        edited.spec.CopyFrom(spec)
-        edited.spec_version += spec.task.force_update != service.spec.task.force_update
-        return edited
+        return _with_changed_container(service, spec)
 
     spec = _without_canary_restarts(spec, service)
     edited = revise(service, spec)
@@ -45,7 +42,8 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
             edited.ClearField("wait")
         return edited
     if effects.needs_new_tasks(service.spec, spec):
-        edited.is_skipped, edited.has_completed = False, runs_once(spec, service)
+        edited.is_skipped = False
+        edited.has_completed = runs_once(spec, service)
     elif spec.mode != service.spec.mode:
         edited.is_skipped = False
 
@@ -56,7 +54,8 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     replaces_tasks = effects.replaces_tasks(service.spec, spec)
     if replaces_tasks or not effects.is_same_program(service.spec, spec):
         edited.rolls_with_pod = replaces_tasks and bool(partner_of(spec.task))
-    if is_rollback or (has_fallback(service) and edited.revision == service.stable_revision):
+    returns_to_stable = has_fallback(service) and edited.revision == service.stable_revision
+    if is_rollback or returns_to_stable:  # a rollback waits for no dependency
         edited.ClearField("wait")
     elif replaces_tasks or is_waiting(service):
         start_waiting(edited, now_ms)
@@ -71,6 +70,14 @@ def with_new_run(job: Service, now_ms: int, *, accepts_stable: bool = False) -> 
     edited.is_skipped = False
     edited.ClearField("global_nodes")
     start_waiting(edited, now_ms, accepts_stable=accepts_stable)
+    return edited
+
+
+def _with_changed_container(container: Service, spec: ServiceSpec) -> Service:
+    edited = copy_of(container)
+    edited.spec.CopyFrom(spec)
+    if spec.task.force_update != container.spec.task.force_update:  # it is started again
+        edited.spec_version += 1
     return edited
 
 
@@ -96,11 +103,8 @@ def _set_spec_version(edited: Service, service: Service) -> None:
     if not effects.needs_new_tasks(service.spec, edited.spec):
         return
     # After a skipped run, the abandoned task is still the last of its slot, and would pass for the new attempt.
-    if (
-        service.HasField("previous")
-        and not service.is_skipped
-        and not effects.needs_new_tasks(previous.spec, edited.spec)
-    ):
+    may_reuse_number = service.HasField("previous") and not service.is_skipped
+    if may_reuse_number and not effects.needs_new_tasks(previous.spec, edited.spec):
         edited.spec_version = previous.spec_version  # slots that still run that revision keep their tasks
     else:
         edited.highest_spec_version += 1
@@ -142,6 +146,7 @@ def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> Can
     """Stops the update from `service` to `edited` at canaries if it tries another program than the last that ran."""
 
     def differs(other: ServiceSpec) -> bool:
+        """Returns whether the new spec needs more than a restart or new limits."""
         restarted = copy_spec(other)
         restarted.task.force_update = spec.task.force_update
         return effects.needs_new_tasks(restarted, spec) and not effects.only_limits_differ(restarted, spec)
@@ -152,7 +157,8 @@ def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> Can
     if is_rollback or not spec.HasField("canary") or not has_fallback(edited):
         return CanaryStage.CANARY_STAGE_NONE
     is_stopped = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
-    stops = differs(edited.previous.spec) and (has_canary(service) or (differs(service.spec) and not is_stopped))
+    begins_canaries = not is_stopped and differs(service.spec)
+    stops = differs(edited.previous.spec) and (has_canary(service) or begins_canaries)
     return CanaryStage.CANARY_STAGE_STARTING if stops else CanaryStage.CANARY_STAGE_NONE
 
 
@@ -165,7 +171,8 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     edited.idle_since_unix_ms = 0
     if replicas != service.spec.mode.replicated.replicas:
         edited.spec.mode.replicated.replicas = replicas
-        edited.scaled, edited.is_skipped = True, False
+        edited.scaled = True
+        edited.is_skipped = False
         start_trial_of_count(edited, now_ms)
         if edited.HasField("previous"):
             edited.previous.spec.mode.CopyFrom(edited.spec.mode)

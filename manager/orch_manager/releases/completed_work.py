@@ -46,9 +46,11 @@ def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
     """Returns whether a spec is a job without a schedule, or a program that its service has run to completion."""
     if spec.mode.WhichOneof("mode") in JOB_MODES:
         return not spec.HasField("schedule")
-    if current is not None and is_stable(current) and _is_same_work(current.spec, spec):
+    if current is None:
+        return False
+    if is_stable(current) and _is_same_work(current.spec, spec):
         return current.has_completed
-    revisions: Sequence[AnyRevision] = (current, current.previous) if current else ()
+    revisions: Sequence[AnyRevision] = (current, current.previous)
     return any(each.has_completed and _is_same_work(each.spec, spec) for each in revisions)
 
 
@@ -66,7 +68,8 @@ def completed_in_history(stack: Stack, restored: StackVersion) -> set[str]:
             elif version_has_run(version):
                 names.discard(name)
     # The versions of 0.1.0 have no such list, but a service that waits for it may tell.
-    for each in (each for spec in specs.values() for each in spec.depends_on):
+    dependencies = [each for spec in specs.values() for each in spec.depends_on]
+    for each in dependencies:
         is_awaited = each.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
         if is_awaited and may_complete(Service(spec=specs.get(each.service))):
             names.add(each.service)

@@ -41,7 +41,9 @@ class Readiness:
     def __init__(self, slots: Iterable[Slot] = ()) -> None:
         #: The slots to record again before the next check.
         self.changed = set(slots)
+        #: By condition, the slots that have met it at some time.
         self.ready: defaultdict[int, set[Slot]] = defaultdict(set)
+        #: By condition, the slots that meet it now.
         self.available: defaultdict[int, set[Slot]] = defaultdict(set)
         #: Like `available`, but for the stable revision of a dependency that has a candidate.
         self.stable: defaultdict[int, set[Slot]] = defaultdict(set)
@@ -55,7 +57,9 @@ class Readiness:
             for condition in DependencyCondition.values():
                 if any(belongs_to(task, service.previous) and _meets_condition(task, condition) for task in tasks):
                     self.stable[condition].add(slot)
-        for task in (task for task in _current_run(service, tasks) if _is_current(task, service)):
+        for task in _current_run(service, tasks):
+            if not _is_current(task, service):
+                continue
             if task_states.has_failed(task):
                 self.failed.add(slot)
             for condition in DependencyCondition.values():
@@ -87,7 +91,8 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
             return other.wait
         unmet = _unmet_condition(dependency, other, slots)
         # An optional dependency is waited for only while it may still come up by itself.
-        if unmet and (dependency.required or not (held or slots.failed)):
+        may_come_up = not held and not slots.failed
+        if unmet and (dependency.required or may_come_up):
             return unmet
     return None
 
@@ -101,9 +106,9 @@ def is_stranded(service: Service, rolled_back: Service) -> bool:
     """Returns whether a candidate waits for an update that has been rolled back, and so never starts."""
     name = rolled_back.spec.annotations.name
     needs_it = any(each.required and each.service == name for each in service.spec.depends_on)
-    return (
-        needs_it and not is_scheduled(rolled_back) and is_waiting(service) and bool(_held_rollout(rolled_back, service))
-    )
+    if not needs_it or is_scheduled(rolled_back):
+        return False
+    return is_waiting(service) and _held_rollout(rolled_back, service) is not None
 
 
 def _suffices_for_a_run(dependency: Dependency, other: Service, slots: Readiness) -> bool:
@@ -127,7 +132,8 @@ def _is_unproven_addition(other: Service, job: Service) -> bool:
 
 def _held_rollout(other: Service, service: Service) -> Wait | None:
     """Returns a wait for a dependency whose rollout goes no further by itself."""
-    name, state = other.spec.annotations.name, other.update_status.state
+    name = other.spec.annotations.name
+    state = other.update_status.state
     if service.wait.accepts_stable:
         return None
     if state in (*PAUSED, *ROLLBACK_STATES) and _updated_since_deploy(other, service):
@@ -141,10 +147,13 @@ def _held_rollout(other: Service, service: Service) -> Wait | None:
 
 
 def _unmet_condition(dependency: Dependency, other: Service, slots: Readiness) -> Wait | None:
-    condition, desired = dependency.condition, desired_tasks(other)
+    condition = dependency.condition
+    desired = desired_tasks(other)
     ready = len(slots.ready[condition])
     is_available = not desired or slots.available[condition]
-    if desired is not None and ready >= desired and is_available and not is_waiting(other):
+    has_all_slots = desired is not None and ready >= desired
+    is_met = has_all_slots and is_available and not is_waiting(other)
+    if is_met:
         return None
     message = f"waits for {dependency.service} {_CONDITION_TEXT.get(condition, 'to start')}"
     if desired is not None and desired > 1:
@@ -181,10 +190,9 @@ def _has_met_condition(task: Task, condition: DependencyCondition.ValueType) -> 
     if condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
         return task.status.state == task_states.COMPLETE
     # A task with a health check is RUNNING when it is healthy, and STARTING before that.
-    was_started = condition == DependencyCondition.DEPENDENCY_CONDITION_STARTED and bool(
-        task.status.container.started_at_unix_ms
-    )
-    return was_started or task.status.state == task_states.RUNNING or bool(task.running_since_unix_ms)
+    if condition == DependencyCondition.DEPENDENCY_CONDITION_STARTED and task.status.container.started_at_unix_ms:
+        return True
+    return task.status.state == task_states.RUNNING or bool(task.running_since_unix_ms)
 
 
 def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bool:
@@ -200,7 +208,8 @@ def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False
         if is_between_runs(service):
             return
         accepts_stable = True
-    if service.spec.depends_on or (is_pod_release(service) and not is_stable(service)):  # another member may have some
+    waits_with_pod = is_pod_release(service) and not is_stable(service)  # another member may have dependencies
+    if service.spec.depends_on or waits_with_pod:
         service.wait.CopyFrom(Wait(message=UNCHECKED, since_unix_ms=now_ms, accepts_stable=accepts_stable))
 
 
@@ -214,7 +223,9 @@ def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
             edited.idle_since_unix_ms = 0
     # Before the conversion only the message is stored, so comparing more would repeat this write for ever.
     elif found.message != service.wait.message:
-        edited.wait.reason, edited.wait.service, edited.wait.message = found.reason, found.service, found.message
+        edited.wait.reason = found.reason
+        edited.wait.service = found.service
+        edited.wait.message = found.message
         edited.wait.since_unix_ms = service.wait.since_unix_ms or now_ms
     return edited
 

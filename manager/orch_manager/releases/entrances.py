@@ -1,7 +1,14 @@
 """Decides how long a service keeps a route or a published port, and when that passes to another service.
 
-- What only the previous revision declares stays until the rollout has ended.
-- Several services of a stack can hold an entrance. Exactly one serves it, and the others stand by.
+An *entrance* is a route or a published port. If entrances followed the spec at once, renaming `web` to `site` would
+send all requests to a service that has yet to start, and may never work. So a service *declares* entrances in its spec,
+and *lists* the exceptions in `Service.entrances`: those that it keeps without declaring, and those that it shares.
+
+Between the revisions of one service, what only the previous one declares stays until the rollout has ended.
+
+Between the services of a stack, a deploy begins a move (`move_entrances`), and `EntranceMover` completes it:
+
+- Several services can *hold* an entrance, by declaring or listing it. Exactly one serves it, and the others stand by.
 - The *successor*, which declares it, gets it once all its tasks work. It returns to a *giver* if that rollout fails.
 - The givers let go when the successor has succeeded, or when a deploy leaves the entrance out.
 """
@@ -33,14 +40,17 @@ from orch_proto.objects_pb2 import Entrance, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, PUBLISH_MODE_HOST, PortConfig, Route
 
+#: Identifies an entrance: the name of a route, or the address, protocol and number of a port.
 _Key = str | HostPort
 
 
+def _key_of(entrance: Entrance) -> _Key:
+    return route_name(entrance.route) if entrance.HasField("route") else host_port_of(entrance.port)
+
+
 def _by_key(entrances: Iterable[Entrance]) -> dict[_Key, Entrance]:
-    return {
-        route_name(each.route) if each.HasField("route") else host_port_of(each.port): deepcopy(each)
-        for each in entrances
-    }
+    """Returns copies, which the caller may edit."""
+    return {_key_of(each): deepcopy(each) for each in entrances}
 
 
 def _entrances(routes: Iterable[Route], ports: Iterable[PortConfig]) -> dict[_Key, Entrance]:
@@ -60,6 +70,12 @@ def _can_move(entrance: Entrance) -> bool:
     return entrance.port.mode != PUBLISH_MODE_HOST
 
 
+def _is_moving(listed: Entrance, *, is_declared: bool) -> bool:
+    """Returns whether a service lists an entrance for a move between services, which outlasts its own rollouts."""
+    is_awaited = listed.is_standby and is_declared
+    return listed.is_given or is_awaited
+
+
 def _store(service: Service, entrances: dict[_Key, Entrance]) -> None:
     del service.entrances[:]
     service.entrances.extend(entrances.values())
@@ -70,37 +86,55 @@ def _store(service: Service, entrances: dict[_Key, Entrance]) -> None:
 
 def keep_entrances(edited: Service, service: Service) -> None:
     """Makes `edited`, which is `service` with another spec, keep what the tasks of its previous revision serve."""
-    declared, listed = _declared(service, edited.spec), _by_key(service.entrances)
-    kept = {key: each for key, each in listed.items() if each.is_given or (each.is_standby and key in declared)}
+    declared = _declared(service, edited.spec)
+    listed = _by_key(service.entrances)
+    kept = {key: each for key, each in listed.items() if _is_moving(each, is_declared=key in declared)}
     if edited.update_status.state in UNFINISHED:
-        served, published = _served(service), PortIndex()
-        for port in ports_among(declared.values()):
-            published.add(host_port_of(port), service.id)
-        for key, each in _declared(service, edited.previous.spec).items():
-            if key in declared:
-                is_replaced = _can_move(declared[key]) or not _can_move(each)  # the routing mesh outlasts host mode
-            else:
-                is_replaced = any(published.clashes(host_port_of(each.port)))
+        served = _served(service)
+        for key, each in _not_replaced(_declared(service, edited.previous.spec), declared, service.id).items():
+            # A change that replaces no task applies at once, unless the entrance is already kept for a rollout.
             is_removed_in_place = edited.spec_version == service.spec_version and key not in listed
-            if key in served and not is_replaced and not is_removed_in_place:
+            # One that the service no longer serves may have another owner by now.
+            if key in served and not is_removed_in_place:
                 kept.setdefault(key, Entrance(route=served[key].route) if each.HasField("route") else each)
     _store(edited, kept)
 
     # A kept port that is declared again keeps its number, and does not close until the allocator has run.
     returned = {key: each for key, each in listed.items() if key in declared and not each.is_standby}
     if ports_among(returned.values()):
+        allocated = _entrances((), service.endpoint.ports) | returned
         del edited.endpoint.ports[:]
-        edited.endpoint.ports.extend(ports_among((_entrances((), service.endpoint.ports) | returned).values()))
+        edited.endpoint.ports.extend(ports_among(allocated.values()))
+
+
+def _not_replaced(old: dict[_Key, Entrance], new: dict[_Key, Entrance], service_id: str) -> dict[_Key, Entrance]:
+    """Returns the entrances of an old revision whose place no entrance of the new one takes."""
+    published = PortIndex()
+    for port in ports_among(new.values()):
+        published.add(host_port_of(port), service_id)
+    remaining = {}
+    for key, each in old.items():
+        if key in new:
+            # A port in host mode leads only to the new tasks, so the old ones still need the routing mesh.
+            leaves_routing_mesh = _can_move(each) and not _can_move(new[key])
+            if leaves_routing_mesh:
+                remaining[key] = each
+        elif not any(published.clashes(host_port_of(each.port))):
+            remaining[key] = each
+    return remaining
 
 
 def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
     """Leads what a giver still holds to the ports of the revision that it has returned to, which is `spec`."""
-    restored, listed = _declared(edited, spec), _by_key(edited.entrances)
-    for key in listed.keys() & restored.keys():
-        if listed[key].is_given and listed[key].route.port and restored[key].route.port:
-            listed[key].route.port = restored[key].route.port
-        elif listed[key].is_given and listed[key].HasField("port"):
-            listed[key].port.target_port = restored[key].port.target_port
+    restored = _declared(edited, spec)
+    listed = _by_key(edited.entrances)
+    for key, held in listed.items():
+        if not held.is_given or key not in restored:
+            continue
+        if held.route.port and restored[key].route.port:  # a redirect has no port
+            held.route.port = restored[key].route.port
+        elif held.HasField("port"):
+            held.port.target_port = restored[key].port.target_port
     _store(edited, listed)
 
 
@@ -108,14 +142,16 @@ def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
 
 
 class _Holder:
-    """A service, and what `Service.entrances` is to become."""
+    """A service while its entrances are assigned. `listed` and `giver_id` are edited, and stored if they change."""
 
     def __init__(self, reader: StoreReader, service: Service, now_ms: int, leader_since_ms: int) -> None:
-        self._reader, self._now_ms = reader, now_ms
+        self._reader = reader
+        self._now_ms = now_ms
         self._not_before_ms = baseline_due_ms(service, leader_since_ms)
         self.service = service
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.entrances)
+        #: The service with whose answers this one's are compared (see `requests`).
         self.giver_id = service.trial.giver_id
         self.is_leaving = is_leaving(service)
         self.has_succeeded = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED
@@ -126,10 +162,12 @@ class _Holder:
 
     @cached_property
     def stable_entrances(self) -> dict[_Key, Entrance]:
+        """What the stable revision declares, while there is a candidate."""
         return _declared(self.service, self.service.previous.spec) if has_fallback(self.service) else {}
 
     @property
     def can_answer(self) -> bool:
+        """Whether a request would reach a task, or wake one."""
         return not self.service.pending_delete and bool(self._tasks or self.service.spec.idle_after_ms)
 
     @property
@@ -141,7 +179,8 @@ class _Holder:
     def is_ready(self) -> bool:
         """Whether the latest revision can take all requests. A task without a health check may not listen yet."""
         service = self.service
-        if self.is_failing or is_waiting(service) or has_canary(service) or self._now_ms < self._not_before_ms:
+        is_held_back = is_waiting(service) or has_canary(service) or self._now_ms < self._not_before_ms
+        if self.is_failing or is_held_back:
             return False
         working = sum(
             task.status.health.state == HEALTH_STATE_HEALTHY or has_lasted(task, service, self._now_ms)
@@ -167,15 +206,30 @@ class _Holder:
         return not self.service.pending_delete, self.can_answer, is_given, has_worked, not self.stands_by(key)
 
     def entry(self, key: _Key) -> Entrance:
+        """Returns the editable record of an entrance, and lists it first if necessary."""
         if key not in self.listed:
             self.listed[key] = self.declared[key]
         return self.listed[key]
 
+    def end_moves(self, wanted: set[_Key]) -> None:
+        """Ends the moves of the entrances that a deploy leaves out. `wanted` has those that it declares."""
+        for key in self.listed.keys() - wanted:
+            self.listed[key].is_given = False
+            if key not in self.declared and key not in self.stable_entrances:
+                del self.listed[key]
+
+    def begin_moves(self, wanted: set[_Key], before: Service) -> None:
+        """Makes this the giver of what it served before a deploy, and another service declares now."""
+        for key, each in _served(before).items():
+            has_successor = key in wanted and key not in self.declared
+            if has_successor and _can_move(each):
+                self.listed.setdefault(key, each).is_given = True
+
     def drop_expired(self) -> None:
-        """Forgets what only a rollout that has ended has needed."""
+        """Drops what was kept for the previous revision, once the rollout has ended."""
         if self.service.update_status.state not in UNFINISHED:
             for key, each in list(self.listed.items()):
-                if not each.is_given and not (each.is_standby and key in self.declared):
+                if not _is_moving(each, is_declared=key in self.declared):
                     del self.listed[key]
 
 
@@ -184,19 +238,28 @@ def _server(key: _Key, successor: _Holder | None, givers: Sequence[_Holder]) -> 
     giver = max(givers, key=lambda each: each.rank(key), default=None)
     if giver is None or successor is None:
         return giver or successor
-    if successor.has_succeeded or successor.is_ready or giver.service.pending_delete:
+    works = successor.has_succeeded or successor.is_ready
+    if works or giver.service.pending_delete:
         return successor
+    if not successor.can_answer:
+        return giver
+    if not giver.can_answer:
+        return successor  # an unproven task is better than none
+    # Both can answer. Once it has passed, an entrance returns only from a failing candidate that has brought it.
     has_passed = all(each.stands_by(key) for each in givers)
-    keeps_it = has_passed and (key in successor.stable_entrances or not successor.is_failing)
-    return successor if successor.can_answer and (keeps_it or not giver.can_answer) else giver
+    must_return = successor.is_failing and key not in successor.stable_entrances
+    return successor if has_passed and not must_return else giver
 
 
 def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
+    """Records in each holder of an entrance whether it serves, stands by or lets go."""
     successor = next((each for each in holders if key in each.declared and not each.is_leaving), None)
     givers = [each for each in holders if each is not successor]
     server = _server(key, successor, givers)
+    is_move_over = successor is not None and successor.has_succeeded
     for giver in givers:
-        if successor is not None and successor.has_succeeded and key not in giver.declared:
+        # A giver that is leaving still declares the entrance, and would serve it again without its record.
+        if is_move_over and key not in giver.declared:
             del giver.listed[key]
         elif len(holders) > 1 or key in giver.listed:
             entry = giver.entry(key)
@@ -206,10 +269,12 @@ def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
         return
     if server is not None and server is not successor:
         successor.entry(key).is_standby = True
-        if successor.declared[key].route.port and not successor.service.HasField("stable_revision"):
-            successor.giver_id = successor.giver_id or server.service.id
+        # A new service has no stable revision to compare its answers with, so it is compared with its first giver.
+        needs_baseline = successor.declared[key].route.port and not successor.service.HasField("stable_revision")
+        if needs_baseline and not successor.giver_id:
+            successor.giver_id = server.service.id
     elif _can_move(successor.declared[key]):
-        successor.listed.pop(key, None)
+        successor.listed.pop(key, None)  # to serve what it declares, it needs no record
 
 
 def _settled(holders: Sequence[_Holder], now_ms: int) -> list[Service]:
@@ -248,15 +313,13 @@ def move_entrances(reader: StoreReader, stack_id: str, written: Iterable[StoreOb
     before = {service.id: service for service in reader.find(Service, stack_id=stack_id)}
     edited = {item.id: item for item in written if isinstance(item, Service)}
     holders = _holders(reader, (before | edited).values(), now_ms)
-    wanted = {key for it in holders if not it.is_leaving for key, each in it.declared.items() if _can_move(each)}
+    wanted: set[_Key] = set()
     for holder in holders:
-        for key in holder.listed.keys() - wanted:
-            holder.listed[key].is_given = False
-            if key not in holder.declared and key not in holder.stable_entrances:
-                del holder.listed[key]
-        for key, each in _served(before.get(holder.service.id, Service())).items():
-            if key in wanted and key not in holder.declared and _can_move(each):
-                holder.listed.setdefault(key, each).is_given = True
+        if not holder.is_leaving:
+            wanted.update(key for key, each in holder.declared.items() if _can_move(each))
+    for holder in holders:
+        holder.end_moves(wanted)
+        holder.begin_moves(wanted, before.get(holder.service.id, Service()))
     others = []
     for service in _settled(holders, now_ms):
         if service.id in edited:
@@ -279,7 +342,9 @@ class EntranceMover:
 
     def reset(self, reader: StoreReader) -> None:
         """Queues all services that list entrances."""
-        self._watched, self._moving, self._dirty = set(), {}, set()
+        self._watched = set()
+        self._moving = {}
+        self._dirty = set()
         replay(self.observe, reader.all(Service))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
@@ -316,13 +381,14 @@ class EntranceMover:
         return min(filter(None, self._moving.values()), default=None)
 
     def _settle(self, transaction: Transaction, group_id: str, services: Sequence[Service]) -> None:
-        holders = _holders(
-            transaction, services, transaction.now_unix_ms, transaction.now_unix_ms - self._leader_for_ms()
-        )
-        for service in _settled(holders, transaction.now_unix_ms):
+        now_ms = transaction.now_unix_ms
+        holders = _holders(transaction, services, now_ms, leader_since_ms=now_ms - self._leader_for_ms())
+        for service in _settled(holders, now_ms):
             transaction.stage(service)
-        if times_ms := [holder.lasts_at_ms for holder in holders if any(map(holder.stands_by, holder.listed))]:
-            self._moving[group_id] = min((each for each in times_ms if each > transaction.now_unix_ms), default=None)
+        # A task without a health check becomes ready by lasting, which no change announces.
+        times_ms = [holder.lasts_at_ms for holder in holders if any(map(holder.stands_by, holder.listed))]
+        if times_ms:
+            self._moving[group_id] = min((at_ms for at_ms in times_ms if at_ms > now_ms), default=None)
 
 
 def _serves(task: StoreObject | None) -> bool:

@@ -44,9 +44,11 @@ def record_verdict(
 ) -> int | None:
     """Judges a service (see `Evidence`) and stores the result. Returns when to judge it again, in Unix milliseconds."""
     evidence = _evidence(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
-    verdict, edited = judge(evidence), copy_of(service)
+    verdict = judge(evidence)
+    edited = copy_of(service)
     is_new_failure = verdict.cause == objects.CAUSE_CRASH_LOOP and service.outcome != verdict.outcome
     if is_new_failure and _others_are_starting(transaction, service):
+        # Many programs exit until their database is up, so the crashes so far do not count.
         edited.trial.excused_until_unix_ms = transaction.now_unix_ms
         verdict = judge(replace(evidence, service=edited))
     if verdict.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
@@ -58,9 +60,11 @@ def record_verdict(
     edited.outcome = verdict.outcome
     # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
     if verdict.cause != service.trial.cause:
-        edited.trial.cause, edited.trial.task_id = verdict.cause, verdict.task_id
+        edited.trial.cause = verdict.cause
+        edited.trial.task_id = verdict.task_id
     # A service without tasks succeeds, but that says nothing about its programs.
-    if verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and (is_scheduled(service) or desired_tasks(service) != 0):
+    can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
+    if verdict.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and can_become_stable:
         edited.stable_revision = service.revision
     if not is_converted(cluster_of(transaction)):
         edited.ClearField("trial")  # the store would not keep it, so it would be written again and again
@@ -132,7 +136,8 @@ def _evidence(
     reader: StoreReader, service: Service, tasks: Sequence[Task], now_ms: int, proven_slots: int = 0
 ) -> Evidence:
     if service.rolls_with_pod:  # the owner's settings say how long to watch it, and how many failures to tolerate
-        owner, service = rollout_members(reader, service)[0], copy_of(service)
+        owner = rollout_members(reader, service)[0]
+        service = copy_of(service)
         service.spec.update.CopyFrom(owner.spec.update)
         service.spec.rollback.CopyFrom(owner.spec.rollback)
     return Evidence(service, tasks, partial(_is_down, reader), now_ms, proven_slots)
@@ -157,7 +162,9 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
 
 
 def _only_needs_time(reader: StoreReader, service: Service) -> bool:
-    if service.trial.cause or service.fault or is_waiting(service) or service.outcome == objects.RELEASE_OUTCOME_PAUSED:
+    is_troubled = service.trial.cause or service.fault
+    is_held_back = is_waiting(service) or service.outcome == objects.RELEASE_OUTCOME_PAUSED
+    if is_troubled or is_held_back:
         return False
     # A verdict does not say that a job, or an old task of an update, lacks a working node.
     awaited = [task for task in reader.find(Task, service_id=service.id) if task_states.should_run(task)]

@@ -18,6 +18,7 @@ _RESUMED: Final = {
     UpdateState.UPDATE_STATE_PAUSED: UpdateState.UPDATE_STATE_UPDATING,
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
 }
+_PAUSED: Final = {rolling: paused for paused, rolling in _RESUMED.items()}
 
 
 def with_update_paused(service: Service, author: str, what: str) -> Service:
@@ -27,9 +28,10 @@ def with_update_paused(service: Service, author: str, what: str) -> Service:
         FailedPrecondition: nothing is in progress.
     """
     _require_unfinished(service, what)
-    edited, status = copy_of(service), service.update_status
+    edited = copy_of(service)
+    status = service.update_status
     if status.state in ROLLING:
-        edited.update_status.state = next(paused for paused, rolling in _RESUMED.items() if rolling == status.state)
+        edited.update_status.state = _PAUSED[status.state]
         noun = "update" if status.state == UpdateState.UPDATE_STATE_UPDATING else "rollback"
         edited.update_status.message = f"{noun} paused by {author}"
     elif not status.paused_by:

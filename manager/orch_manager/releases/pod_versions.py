@@ -68,7 +68,9 @@ def join_pod(reader: StoreReader, new: Service) -> None:
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
     """Yields the services in the pod of a write, except a sharer that came with a candidate which is given up."""
     for mate in pod_services(reader, Service(spec=write.spec)):
-        if not (is_leaving(mate) or (write.current and is_given_up(reader, mate))):
+        if is_leaving(mate):
+            continue
+        if write.current is None or not is_given_up(reader, mate):
             yield mate
 
 
@@ -101,7 +103,7 @@ def _version_for(reader: StoreReader, pod: Sequence[Member]) -> int:
     stored = [(spec, current) for spec, current in pod if current is not None]
     if not stored:
         return 0
-    first = stored[0][1]
+    _, first = stored[0]
     has_candidate = has_fallback(first) and is_pod_release(first)
     must_move = any(_must_move(reader, spec, current) for spec, current in stored)
     names = {name_of(current) for _, current in stored}
@@ -128,9 +130,11 @@ def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool
 
 
 def _is_in_version(spec: ServiceSpec, service: Service, number: int, *, may_adjust: bool) -> bool:
+    """Returns whether a spec has the program that its service has in a pod version."""
     old = service.spec if pod_version(service) == number else service.previous.spec
     new = copy_spec(spec)
-    new.task.pod_version, new.task.force_update = number, old.task.force_update
+    new.task.pod_version = number
+    new.task.force_update = old.task.force_update
     return not effects.replaces_tasks(old, new) if may_adjust else effects.is_same_program(old, new)
 
 
@@ -142,7 +146,8 @@ def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list
     """
     if not is_pod_release(service) or not keeps_partner(service):
         return []
-    restored, added = [], added_sharers(reader, service)
+    restored = []
+    added = added_sharers(reader, service)
     for mate in pod_services(reader, service):
         is_left_out = is_leaving(mate) or mate in added
         if mate.id == service.id or is_left_out or not mate.HasField("previous"):

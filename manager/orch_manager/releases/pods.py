@@ -19,12 +19,14 @@ from orch_proto.objects_pb2 import WAIT_REASON_PARTNER, Service, Task, Wait
 def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
     """Returns the services that share a rollout with this one. The first has it, and the others show a copy."""
     owner, *sharers = pod_services(reader, service)
-    if not sharers or owner.pending_delete or partner_of(owner.spec.task):
+    is_owner_gone = owner.pending_delete or partner_of(owner.spec.task)
+    if not sharers or is_owner_gone:
         return [service]
     members = [owner]
     for sharer in sharers:
         is_left_out = is_leaving(sharer) or sharer.wait.reason == WAIT_REASON_PARTNER
-        if sharer.rolls_with_pod and pod_version(sharer) == pod_version(owner) and not is_left_out:
+        follows_owner = sharer.rolls_with_pod and pod_version(sharer) == pod_version(owner)
+        if follows_owner and not is_left_out:
             members.append(sharer)
     return members if any(member.id == service.id for member in members) else [service]
 
@@ -49,7 +51,9 @@ def revision_beside(partner: Task, sharer: Service) -> AnyRevision | None:
 
 def with_rollout_of(sharer: Service, owner: Service, now_ms: int) -> Service:
     """Returns a copy of a sharer that shows the rollout of its pod."""
-    edited, old, new = copy_of(sharer), sharer.update_status, owner.update_status
+    edited = copy_of(sharer)
+    old = sharer.update_status
+    new = owner.update_status
     if old.state not in UNFINISHED and new.state not in UNFINISHED:
         return edited
     if new.state in UNFINISHED and old.started_at_unix_ms != new.started_at_unix_ms:
@@ -114,17 +118,24 @@ def pod_obstacle(reader: StoreReader, members: Sequence[Service], find: ServiceL
 
     def find_outside(name: str) -> tuple[Service, Readiness] | None:
         found = None if name in names else find(name)
-        if found is None or not is_waiting(found[0]) or len(waiting_together(reader, found[0])) == 1:
+        if found is None:
+            return None
+        other, _ = found
+        if not is_waiting(other) or len(waiting_together(reader, other)) == 1:
             return found
         # A migration may need one member and be needed by another. It then runs against the stable pods.
-        return found if names.isdisjoint(_awaited_names(reader, found[0])) else None
+        return found if names.isdisjoint(_awaited_names(reader, other)) else None
 
-    return next(filter(None, (obstacle(member, find_outside) for member in members)), None)
+    for member in members:
+        if wait := obstacle(member, find_outside):
+            return wait
+    return None
 
 
 def _awaited_names(reader: StoreReader, service: Service) -> Iterator[str]:
     """Yields the names of the services that a waiting service needs, directly or through others that wait."""
-    queue, seen = [service], set[str]()
+    queue = [service]
+    seen = set[str]()
     for each in queue:
         names = {item.service for member in waiting_together(reader, each) for item in member.spec.depends_on}
         for name in names - seen:

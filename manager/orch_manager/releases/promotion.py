@@ -31,7 +31,8 @@ def with_requested_promotion(service: Service, now_ms: int, what: str, *, force:
     """
     if not has_canary(service):
         raise FailedPrecondition(what, "it has no canary that awaits promotion")
-    name, refusal = service.spec.annotations.name, promotion_refusal(service)
+    name = service.spec.annotations.name
+    refusal = promotion_refusal(service)
     if refusal and not force:
         advice = f"return with `orch service rollback {name}`, or go on with `orch service promote --force {name}`"
         raise FailedPrecondition(what, refusal, advice)

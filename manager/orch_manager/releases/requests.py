@@ -187,6 +187,7 @@ class RequestJudge:
 
     def _compare(self, reader: StoreReader, service: Service) -> Comparison:
         candidate, stable = self._traffic.answers(service)
+        # A renamed service has no stable revision, so it is compared with the service whose routes it takes over.
         if giver := reader.get(Service, service.trial.giver_id):
             latest, previous = self._traffic.answers(giver)
             stable = previous if has_fallback(giver) else latest
@@ -196,11 +197,9 @@ class RequestJudge:
             count = self._counts[service.id] = _Count(update, candidate.total, stable.total)
         if candidate.total == count.candidate_before:  # it may take minutes to start
             count.stable_before = stable.total
-        stored = (
-            Answers(service.trial.baseline_requests, service.trial.baseline_errors)
-            if service.trial.baseline_requests
-            else None
-        )
+        stored = None
+        if service.trial.baseline_requests:
+            stored = Answers(service.trial.baseline_requests, service.trial.baseline_errors)
         return Comparison(
             candidate, stable, count.candidate_before, count.stable_before, self._clock.monotonic_s(), stored
         )
@@ -209,15 +208,19 @@ class RequestJudge:
         comparison = self._compare(transaction, service)
         if fails_requests(service) or not is_converted(cluster_of(transaction)):  # a failure could not be stored yet
             return
-        figures, baseline = comparison.failure(), comparison.baseline()
+        figures = comparison.failure()
+        baseline = comparison.baseline()
         if figures is not None:
             edited = copy_of(service)
-            edited.trial.cause, edited.trial.task_id = CAUSE_FAILING_REQUESTS, ""
+            edited.trial.cause = CAUSE_FAILING_REQUESTS
+            edited.trial.task_id = ""
             edited.trial.figures.CopyFrom(figures)
             transaction.stage(edited)
         elif baseline is not None and comparison.stored_baseline is None:
             edited = copy_of(service)
-            edited.trial.baseline_requests, edited.trial.baseline_errors = baseline.requests, baseline.errors
+            # The next leader may find no stable task left to compare with.
+            edited.trial.baseline_requests = baseline.requests
+            edited.trial.baseline_errors = baseline.errors
             transaction.stage(edited)  # which queues it again
         elif service.trial.giver_id:
             self._promotions_ms[service.id] = self._accept_if_due(transaction, service, comparison)
@@ -226,9 +229,11 @@ class RequestJudge:
 
     def _accept_if_due(self, transaction: Transaction, service: Service, comparison: Comparison) -> int | None:
         """Lets a successor succeed once it has had its routes for the monitor period. Returns when to try again."""
-        count, now_ms = self._counts[service.id], transaction.now_unix_ms
+        count = self._counts[service.id]
+        now_ms = transaction.now_unix_ms
         if any(each.is_standby for each in service.entrances):
-            count.passed_ms, count.ended_s = 0, math.inf
+            count.passed_ms = 0
+            count.ended_s = math.inf
             return None
         count.passed_ms = count.passed_ms or now_ms
         if comparison.has_traffic() and comparison.baseline() is not None:

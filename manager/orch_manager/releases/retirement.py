@@ -38,6 +38,7 @@ def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
 
 def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: Iterable[Service]) -> dict[str, str]:
     """Returns why pruned services cannot run beside those that a deploy writes, by ID."""
+    #: By exclusive use, who takes it over.
     successors: dict[str, str] = {}
     pod_versions: dict[str, int] = {}
     #: By the name of a sharer's former partner, why its pods would be incomplete.
@@ -56,9 +57,8 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
         held = _exclusive_uses(service.spec)
         if has_fallback(service):
             held |= _exclusive_uses(service.previous.spec)
-        if any(
-            port.published_port in (defaults.HTTP_PORT, defaults.HTTPS_PORT) for port in service.spec.endpoint.ports
-        ):
+        published = {port.published_port for port in service.spec.endpoint.ports}
+        if published & {defaults.HTTP_PORT, defaults.HTTPS_PORT}:
             held.add(_ROUTE_PORTS)
         partner = partner_of(service.spec.task)
         if pod_versions.get(partner, pod_version(service)) != pod_version(service):
@@ -74,7 +74,8 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
 
 def _deserted_partners(sharer: Service, stored: Service) -> Iterator[tuple[str, str]]:
     """Yields the former partners beside which a sharer cannot go on running, each with the reason."""
-    former, oldest = partner_of(sharer.previous.spec.task), partner_of(stored.previous.spec.task)
+    former = partner_of(sharer.previous.spec.task)
+    oldest = partner_of(stored.previous.spec.task)
     if has_fallback(sharer) and not keeps_partner(sharer) and exclusive_volume(sharer.spec):
         yield former, f"{name_of(sharer)} leaves its pod with volume {exclusive_volume(sharer.spec)}"
     if oldest not in ("", former, partner_of(sharer.spec.task)):  # a service keeps only two revisions
@@ -83,17 +84,25 @@ def _deserted_partners(sharer: Service, stored: Service) -> Iterator[tuple[str, 
 
 def _present_uses(service: Service | None) -> set[str]:
     """Leaves out what only a stopped service, or a revision that has yet to start, would use."""
-    if service is None or (desired_tasks(service) == 0 and not service.idle_since_unix_ms and not is_job(service)):
+    if service is None:
         return set()
-    return _exclusive_uses(service.previous.spec if is_waiting(service) and not is_stable(service) else service.spec)
+    is_stopped = desired_tasks(service) == 0 and not service.idle_since_unix_ms and not is_job(service)
+    if is_stopped:
+        return set()
+    has_waiting_candidate = is_waiting(service) and not is_stable(service)
+    return _exclusive_uses(service.previous.spec if has_waiting_candidate else service.spec)
 
 
 def _clashes(held: Iterable[str], wanted: Container[str], ordered: Sequence[str]) -> Iterator[str]:
     """Yields wanted uses that are held, or are directories above or below one. `ordered` has each with a final "/"."""
     for use in held:
+        # In sorted order, whatever is in a directory comes right after it. One example is enough.
         index = bisect_left(ordered, f"{use}/")
-        yield from (each[:-1] for each in ordered[index : index + 1] if each.startswith(f"{use}/"))
-        yield from (above for above in accumulate(use.split("/"), "{}/{}".format) if above in wanted)
+        if index < len(ordered) and ordered[index].startswith(f"{use}/"):
+            yield ordered[index].removesuffix("/")
+        for above in accumulate(use.split("/"), lambda parent, name: f"{parent}/{name}"):
+            if above in wanted:
+                yield above
 
 
 def _place_in_pod(partner: str) -> str:
@@ -121,7 +130,8 @@ def _exclusive_uses(spec: ServiceSpec) -> set[str]:
 def as_removed(service: Service, now_ms: int) -> Service:
     """Returns a copy of a service whose tasks stop now."""
     edited = copy_of(service)
-    edited.pending_delete, edited.is_retiring = True, False
+    edited.pending_delete = True
+    edited.is_retiring = False
     note_last_route(edited, service, now_ms)
     return edited
 

@@ -32,23 +32,26 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.options_pb2 import EFFECT_REROUTES
 from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import Route
 
 _CARRIED_OVER: Final = effects.SETTINGS | {EFFECT_REROUTES}
 
 
 def revise(service: Service, spec: ServiceSpec) -> Service:
     """Returns a copy of a service with a new spec, and with the revisions that follow from that."""
-    old, edited = service.spec, copy_of(service)
+    old = service.spec
+    edited = copy_of(service)
     is_new_program = not effects.is_same_program(old, spec)
     if is_new_program and _counts_as_succeeded(service):
         edited.stable_revision = service.revision
     has_succeeded = is_stable(service) or _is_monitored(service)
+    is_settled = has_succeeded and service.update_status.state not in UNFINISHED
 
     if is_new_program and has_fallback(edited) and effects.is_same_program(service.previous.spec, spec):
         return_to_stable(edited)
     elif is_new_program:
         _add_candidate(edited)
-    elif _is_rollback_step(old, spec) and has_succeeded and service.update_status.state not in UNFINISHED:
+    elif _is_rollback_step(old, spec) and is_settled:
         _replace_in_place(edited)
     elif service.HasField("previous") and _is_rollback_step(service.previous.spec, old):
         if has_succeeded:  # otherwise the change is part of the candidate
@@ -141,7 +144,9 @@ def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None
 
 
 def _carry_over_labels(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    before, after, labels = old.annotations.labels, new.annotations.labels, target.annotations.labels
+    before = old.annotations.labels
+    after = new.annotations.labels
+    labels = target.annotations.labels
     labels.update({key: value for key, value in after.items() if before.get(key) != value})
     for key in before.keys() - after.keys():
         labels.pop(key, None)
@@ -149,13 +154,18 @@ def _carry_over_labels(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) 
 
 def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
     """Keeps the target's own port where the release changed it, because that belongs to the program."""
-    before, after, routes = (
-        {route_name(route): route for route in copy_spec(spec).endpoint.routes} for spec in (old, new, target)
-    )
+
+    def by_name(spec: ServiceSpec) -> dict[str, Route]:
+        return {route_name(route): route for route in copy_spec(spec).endpoint.routes}
+
+    before, after, routes = by_name(old), by_name(new), by_name(target)
+    # For each port of the present program, the one on which the target's program listens instead.
     ports = {route.port: routes[name].port for name, route in before.items() if name in routes and routes[name].port}
     for name, route in after.items():
         if route != before.get(name):
-            route.port = route.port and ports.get(route.port, route.port)
+            if route.port:  # a redirect has none
+                route.port = ports.get(route.port, route.port)
             routes[name] = route
     del target.endpoint.routes[:]
-    target.endpoint.routes.extend(route for name, route in routes.items() if name in after or name not in before)
+    removed = before.keys() - after.keys()
+    target.endpoint.routes.extend(route for name, route in routes.items() if name not in removed)

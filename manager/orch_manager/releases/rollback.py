@@ -57,8 +57,10 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
 def note_requested_rollback(edited: Service, now_ms: int) -> None:
     """Makes the rollout of an editable service, which has got its `rollback_spec`, a rollback."""
     status = edited.update_status
-    status.state, status.started_at_unix_ms = UpdateState.UPDATE_STATE_ROLLBACK_STARTED, now_ms
-    status.message, status.paused_by = "rollback requested", ""
+    status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
+    status.started_at_unix_ms = now_ms
+    status.message = "rollback requested"
+    status.paused_by = ""
 
 
 def note_restored_release(edited: Service, *, has_run: bool) -> None:
@@ -95,13 +97,15 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     note_last_route(edited, service, now_ms)
     start_trial(edited, now_ms)
     edited.has_completed = False
-    if service.previous.has_completed:
+    if service.previous.has_completed:  # an earlier migration must not meet a later schema
         skip_run(edited, now_ms)
-    if fails_requests(service):
+    if fails_requests(service):  # the figures explain the rollback
         edited.trial.figures.CopyFrom(service.trial.figures)
     status = edited.update_status
-    status.state, status.message = UpdateState.UPDATE_STATE_ROLLBACK_STARTED, message
-    status.started_at_unix_ms, status.completed_at_unix_ms = now_ms, 0
+    status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
+    status.message = message
+    status.started_at_unix_ms = now_ms
+    status.completed_at_unix_ms = 0
     status.is_automatic_rollback = True
     if is_converted(cluster_of(reader)):
         keep_entrances(edited, service)

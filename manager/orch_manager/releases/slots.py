@@ -83,17 +83,23 @@ def candidate_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], repl
     for slot in sorted(tasks.keys() - lost):
         if _has_reached(service, tasks[slot]):
             reached.append(slot)
-            continue
-        # The canaries of an abandoned revision go first, then the slots that have the least to lose.
-        # In a slot without a node, a canary would never start.
-        live = [task for task in tasks[slot] if task_states.should_run(task)]
-        runs_stable = all(task.spec_version == service.previous.spec_version for task in live)
-        others.append((runs_stable, all(map(is_unplaced, live)), any(map(task_states.is_serving, live)), slot))
+        else:
+            others.append(slot)
     if service.update_status.state == UPDATE_STATE_PAUSED:
         return {*lost, *reached}
-    ranked = [*lost, *reached, *(rank[-1] for rank in sorted(others))]
+    others.sort(key=lambda slot: _canary_order(service, tasks[slot]))
+    ranked = [*lost, *reached, *others]
     canaries, _ = canary_count(service, replicas)
     return set(ranked[: max(canaries, len(lost))])
+
+
+def _canary_order(service: Service, tasks: Sequence[Task]) -> tuple[bool, bool, bool]:
+    """Puts the canaries of an abandoned revision first, and then the slots that have the least to lose."""
+    live = [task for task in tasks if task_states.should_run(task)]
+    runs_stable = all(task.spec_version == service.previous.spec_version for task in live)
+    lacks_node = all(map(is_unplaced, live))  # a canary would never start there
+    serves = any(map(task_states.is_serving, live))
+    return runs_stable, lacks_node, serves
 
 
 def is_lost(slot: Slot, service: Service) -> bool:
@@ -111,8 +117,10 @@ def note_lost(slot: Slot, edited: Service) -> None:
 def takes_volumes(slot: Slot, service: Service) -> bool:
     """Returns whether a new task of the latest revision makes a slot one that `is_lost`."""
     is_new_program = has_fallback(service) and service.spec_version != service.previous.spec_version
-    if not is_new_program or is_job(service) or service.spec.update.order == UPDATE_ORDER_START_FIRST:
+    if not is_new_program or is_job(service):
         return False
+    if service.spec.update.order == UPDATE_ORDER_START_FIRST:
+        return False  # the user lets both revisions use the same files
     # A canary may share a bind mount or a network volume with the stable task of its slot.
     is_writer = exclusive_volume(service.spec) if has_canary(service) else written_sources(service.spec)
     return bool(is_writer) and not is_lost(slot, service)
@@ -138,7 +146,8 @@ def _revision_while_waiting(slot: Slot, service: Service, tasks: Sequence[Task])
     if any(map(task_states.should_run, tasks)):
         return revision
     # Only a revision that has succeeded may start in further slots.
-    return revision if is_stable(service) or (has_fallback(service) and revision is not service) else None
+    is_fallback = has_fallback(service) and revision is not service
+    return revision if is_stable(service) or is_fallback else None
 
 
 def _has_run_once(task: Task) -> bool:

@@ -56,7 +56,8 @@ class StackOutcomeRecorder:
             if not transaction.has_room():
                 break
             del self._dirty[stack_id]
-            if (stack := transaction.get(Stack, stack_id)) and stack.current.outcome not in _FINAL:
+            stack = transaction.get(Stack, stack_id)
+            if stack is not None and stack.current.outcome not in _FINAL:
                 attempt(stack, self._record, transaction, stack)
         return None
 
@@ -70,10 +71,11 @@ class StackOutcomeRecorder:
             stack = copy_of(stack)
             stack.current.atomic.deadline_unix_ms = 0
             transaction.stage(stack)
+        # After a user has removed or rolled back a service, the retiring ones stay until the next deploy.
         if stack.current.keeps_retiring:
             services = [service for service in services if is_given_up(transaction, service)]
         if outcome == objects.RELEASE_OUTCOME_SUCCEEDED and not remove_retiring(transaction, services):
-            self._dirty[stack.id] = None
+            self._dirty[stack.id] = None  # the outcome is final, so it waits until all removals have fitted
         else:
             set_outcome(transaction, stack, outcome)
 

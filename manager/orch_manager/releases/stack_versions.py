@@ -28,23 +28,28 @@ def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> S
     release are skipped if another one ran.
     """
     ran = _proven(earlier, current)
-    is_any = current.outcome in UNSUCCESSFUL
-    present = _without_renewals(current)
-    others = (each for each in ran if is_any or not is_same_release(_without_renewals(each), present))
-    return next(others, next(iter(ran), None))
+    if current.outcome not in UNSUCCESSFUL:
+        present = _without_renewals(current)
+        for version in ran:
+            if not is_same_release(_without_renewals(version), present):
+                return version
+    return ran[0] if ran else None
 
 
 def _without_renewals(version: StackVersion) -> StackVersion:
     """Returns a copy whose routes say only whether they have a certificate of their own."""
     plain = StackVersion(spec=version.spec)
-    for route in (route for spec in plain.spec.services for route in spec.endpoint.routes if route.certificate_id):
-        route.certificate = route.certificate_id = "own"
+    for spec in plain.spec.services:
+        for route in spec.endpoint.routes:
+            if route.certificate_id:
+                route.certificate = route.certificate_id = "own"
     return plain
 
 
 def last_that_ran(stack: Stack, new: StackVersion | None = None) -> StackVersion | None:
     """Returns the newest version that ran, which may be the current one. `new` is about to replace that."""
-    return next(iter(_proven((stack.current, *stack.history), new or stack.current)), None)
+    ran = _proven((stack.current, *stack.history), new or stack.current)
+    return ran[0] if ran else None
 
 
 def _proven(versions: Sequence[StackVersion], latest: StackVersion) -> list[StackVersion]:
@@ -61,9 +66,11 @@ def _proven(versions: Sequence[StackVersion], latest: StackVersion) -> list[Stac
 
     def is_untried(spec: ServiceSpec) -> bool:
         name = spec.annotations.name
-        return name in wanted and not any(effects.is_same_program(spec, other) for other in tried.get(name, ()))
+        if not _is_stopped(spec) or name not in wanted:
+            return False
+        return not any(effects.is_same_program(spec, other) for other in tried.get(name, ()))
 
-    return [version for version in ran if not any(map(is_untried, filter(_is_stopped, version.spec.services)))]
+    return [version for version in ran if not any(map(is_untried, version.spec.services))]
 
 
 def _is_stopped(spec: ServiceSpec) -> bool:
@@ -88,7 +95,8 @@ def choose_version(
     reader: StoreReader, stack: Stack, wanted: StackRollback, what: str, restore: Restore
 ) -> StackVersion:
     """Returns the version that a rollback restores. Raises `NotFound` or `FailedPrecondition` if there is none."""
-    current, history = stack.current, f"orch stack history {stack.annotations.name}"
+    current = stack.current
+    history = f"orch stack history {stack.annotations.name}"
     if wanted.to_version:
         version = numbered_version(stack, wanted.to_version, what)
         if not version_has_run(version) and not wanted.force:
