@@ -116,6 +116,11 @@ def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
 
 def unschedulable_reason(node: Node, *, ignore_availability: bool = False) -> str:
     """Returns why the node accepts no new tasks, or an empty string."""
+    return unavailable_reason(node, ignore_availability=ignore_availability) or ", ".join(node.description.problems)
+
+
+def unavailable_reason(node: Node, *, ignore_availability: bool = False) -> str:
+    """Works like `unschedulable_reason`, but leaves out the problems that the node reports."""
     if node.status.state != NODE_STATE_READY:
         return "not ready"
     if node.spec.availability == NODE_AVAILABILITY_PAUSE and not ignore_availability:
@@ -124,7 +129,7 @@ def unschedulable_reason(node: Node, *, ignore_availability: bool = False) -> st
         return "drained"
     if node.description.stop_reason:
         return "shutting down"
-    return ", ".join(node.description.problems)
+    return ""
 
 
 def awaits_limits(task: Task) -> bool:

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
-from itertools import takewhile
 from typing import Final
 
 from orch_manager.control_loops.allocator.addresses import (
@@ -75,9 +74,11 @@ def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], 
         AllocationError: no subnet is free. The message names a route that is in the way, if there is one.
     """
     pools, length = pools_of(cluster_of(reader), version)
-    if has_fallback := pools == [defaults.ADDRESS_POOL]:
+    has_fallback = pools == [defaults.ADDRESS_POOL]
+    if has_fallback:
         pools += defaults.FALLBACK_ADDRESS_POOLS.split(", ")
-    routes, hosts = nodes_by_route(reader.all(Node)), host_addresses(reader)
+    routes = nodes_by_route(reader.all(Node))
+    hosts = host_addresses(reader)
     for candidate in range(min(preferred_length or length, length), length + 1):
         with suppress(AllocationError):
             return choose_subnet(pools, candidate, [*used, *routes], hosts)
@@ -95,7 +96,8 @@ def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], 
 
 def _without_widest_workers(nodes: Sequence[Node], pools: Sequence[str]) -> Iterator[Iterable[Subnet]]:
     """Yields the routes of all nodes but the 1, 2, 4 and so on workers that cover the most of the pools."""
-    blocks, routes = list(map(ipaddress.ip_network, pools)), nodes_by_route(nodes)
+    blocks = list(map(ipaddress.ip_network, pools))
+    routes = nodes_by_route(nodes)
     covered = Counter({node.description.hostname or node.id: 0 for node in nodes if node.role != NODE_ROLE_MANAGER})
     for route, names in routes.items():
         size = sum(min(route.num_addresses, block.num_addresses) for block in blocks if route.overlaps(block))
@@ -107,7 +109,8 @@ def _without_widest_workers(nodes: Sequence[Node], pools: Sequence[str]) -> Iter
 
 def cluster_range_check(reader: StoreReader) -> Callable[[Subnet], bool]:
     """Returns a predicate that accepts subnets within the cluster's address pools that overlap no node's routes."""
-    cluster, routes = cluster_of(reader), nodes_by_route(reader.all(Node))
+    cluster = cluster_of(reader)
+    routes = nodes_by_route(reader.all(Node))
     pools = [ipaddress.ip_network(text) for version in (IPV4, IPV6) for text in pools_of(cluster, version)[0]]
 
     def check(subnet: Subnet) -> bool:
@@ -215,11 +218,15 @@ def check_node_support(reader: StoreReader, networks: Sequence[NetworkSpec], wha
     nodes = reader.all(Node)
     if not needs or not nodes:
         return
-    missing = list(takewhile(bool, (features.missing_feature_reason(needs, n.description.features) for n in nodes)))
-    if len(missing) == len(nodes):
-        reasons = "; ".join(f"{reason} on {counted(count, 'node')}" for reason, count in Counter(missing).items())
-        advice = "orch node inspect NODE lists a node's features; nothing was changed"
-        raise AllocationError(f"no node supports {what} ({reasons})", advice)
+    missing: Counter[str] = Counter()
+    for node in nodes:
+        reason = features.missing_feature_reason(needs, node.description.features)
+        if not reason:
+            return
+        missing[reason] += 1
+    reasons = "; ".join(f"{reason} on {counted(count, 'node')}" for reason, count in missing.items())
+    advice = "orch node inspect NODE lists a node's features; nothing was changed"
+    raise AllocationError(f"no node supports {what} ({reasons})", advice)
 
 
 def check_attachments(
@@ -363,18 +370,22 @@ class TakenAddresses:
             vips = (vip.address for vip in service.endpoint.virtual_ips if vip.network_id == network_id)
             uses += [(address, "", f"the virtual address of service {name}") for address in vips]
             attached = [network for network in service.spec.task.networks if network.target == network_id]
-            fixed = (address for network in attached for address in static_addresses(network))
-            if name in self._pruned and any(any(static_addresses(network)) for network in attached):
+            fixed = [address for network in attached for address in static_addresses(network)]
+            gives_up_addresses = name in self._pruned and bool(fixed)
+            if not attached or gives_up_addresses:
                 continue
-            if attached and not is_stopped_container(self._reader, service):
+            if not is_stopped_container(self._reader, service):
                 uses += [(address, service.id, f"the fixed address of {mention(service.spec)}") for address in fixed]
-            for task in self._reader.find(Task, service_id=service.id) if attached else ():
-                if task_states.should_run(task) and not task_states.is_terminal(task):
-                    held = (
-                        address for item in task.networks if item.network_id == network_id for address in item.addresses
-                    )
-                    uses += [(address, service.id, f"in use by a task of {name}") for address in held]
+            held = self._task_addresses(service.id, network_id)
+            uses += [(address, service.id, f"in use by a task of {name}") for address in held]
         found: dict[str, list[tuple[str, str]]] = {}
         for address, owner_id, use in uses:
             found.setdefault(address.partition("/")[0], []).append((owner_id, use))
         return found
+
+    def _task_addresses(self, service_id: str, network_id: str) -> Iterator[str]:
+        for task in self._reader.find(Task, service_id=service_id):
+            if task_states.should_run(task) and not task_states.is_terminal(task):
+                for attachment in task.networks:
+                    if attachment.network_id == network_id:
+                        yield from attachment.addresses

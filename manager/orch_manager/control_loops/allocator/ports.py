@@ -35,7 +35,8 @@ class PortAllocations:
 
     def release(self, service_id: str) -> None:
         """Releases a service's ports."""
-        self._ports.discard(held := self._held.pop(service_id, ()), service_id)
+        held = self._held.pop(service_id, ())
+        self._ports.discard(held, service_id)
         self._container_ports.discard(held, service_id)
 
     def allocate(
@@ -59,16 +60,16 @@ class PortAllocations:
         Returns:
             The allocated ports, and the reason for a failure or an empty string.
         """
-        named = {host_port_of(port)[1:] for port in desired if port.published_port}
+        named = {_protocol_and_number(port) for port in desired if port.published_port}
         retained: dict[tuple[int, int, int, str], list[int]] = {}
         for port in current:
-            if host_port_of(port)[1:] not in named:
+            if _protocol_and_number(port) not in named:
                 retained.setdefault(port_kind(port), []).append(port.published_port)
         # A new dynamic port must not take a number that a later port in the list already has.
         kinds = {port_kind(port) for port in desired if not port.published_port}
-        reserved = named | {host_port_of(port)[1:] for port in current if port_kind(port) in kinds}
+        reserved = named | {_protocol_and_number(port) for port in current if port_kind(port) in kinds}
         shared = set(map(host_port_of, kept))
-        reserved |= {port[1:] for port in shared}
+        reserved |= set(map(_protocol_and_number, kept))
         free = {pool: self._free_numbers(pool, service_id, reserved) for pool in set(map(_pool, desired))}
         result: list[PortConfig] = []
         for spec in desired:
@@ -80,9 +81,12 @@ class PortAllocations:
                 if not port.published_port:
                     _, first, last = _pool(port)
                     return [], f"no port is left between {first} and {last}: specify a published port"
-                reserved.add(host_port_of(port)[1:])  # pools may overlap
-            elif not is_container and host_port_of(port) not in shared and (owner := self.owner_of(port, service_id)):
-                return [], f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
+                reserved.add(_protocol_and_number(port))  # pools may overlap
+            elif not is_container and host_port_of(port) not in shared:
+                owner = self.owner_of(port, service_id)
+                if owner:
+                    name = f"{port.published_port}/{protocol_name(port.protocol)}"
+                    return [], f"port {name} is published by service {owner}"
             result.append(port)
         self.hold(service_id, result, is_container=is_container)
         return result, ""
@@ -100,3 +104,8 @@ class PortAllocations:
 def _pool(port: PortConfig) -> _Pool:
     first, last = port.range_first or defaults.DYNAMIC_PORT_FIRST, port.range_last or defaults.DYNAMIC_PORT_LAST
     return port.protocol or PortProtocol.PORT_PROTOCOL_TCP, first, last
+
+
+def _protocol_and_number(port: PortConfig) -> tuple[int, int]:
+    _, protocol, number = host_port_of(port)
+    return protocol, number

@@ -72,7 +72,9 @@ class TaskReaper:
                 attempt(task, self._reap, transaction, task)
         for slot in list(islice(self._slots, _VISITS_PER_STEP)):
             tasks = transaction.find(Task, slot=slot)
-            if len(tasks) > 1 and (service := transaction.get(Service, slot[0])) is not None:
+            service_id, _ = slot
+            service = transaction.get(Service, service_id) if len(tasks) > 1 else None
+            if service is not None:
                 if not transaction.has_room(16):
                     return None
                 attempt(service, _trim, transaction, service, tasks)
@@ -117,8 +119,11 @@ def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None
     ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task), is_attempt(task)))
     # The last task records that the slot is done. Without it, the slot would run again.
     goes_on = any(map(task_states.should_run, tasks)) and not task_states.is_completed_job(ended[-1])
+    if not goes_on:
+        limit = max(limit, 1)
     # A node deletes the files of a container that has no task there, and the next run may not be assigned yet.
     anchor = task_states.last_placed(ended) if is_standalone(service) else None
-    for task in ended[: max(0, len(ended) - (limit if goes_on else max(limit, 1)))]:
+    surplus = max(0, len(ended) - limit)
+    for task in ended[:surplus]:
         if task is not anchor and transaction.can_stage(Task, task.id):
             transaction.stage_delete(Task, task.id)

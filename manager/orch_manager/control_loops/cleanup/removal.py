@@ -74,7 +74,8 @@ class RemovalLoop:
         self._drop_copies(transaction)
         if not self._dirty or not transaction.has_room():
             return None
-        self._dirty, self._holders = False, set()
+        self._dirty = False
+        self._holders = set()
         self._drop_unused(transaction)
         self._drop_ingress(transaction)
         for stack in transaction.all(Stack):
@@ -88,8 +89,11 @@ class RemovalLoop:
         return None
 
     def _has_tasks(self, transaction: Transaction, service_id: str) -> bool:
+        """Remembers one task, so that a large service is not listed again for each task that is deleted."""
         task = transaction.get(Task, self._last_tasks.pop(service_id, ""))
-        if task := task or next(reversed(transaction.find(Task, service_id=service_id)), None):
+        if task is None:
+            task = next(reversed(transaction.find(Task, service_id=service_id)), None)
+        if task is not None:
             self._last_tasks[service_id] = task.id
         return task is not None
 
@@ -141,10 +145,7 @@ class RemovalLoop:
     def _drop_ingress(self, transaction: Transaction) -> None:
         """Releases the subnet of the ingress network once no service or task uses it."""
         if (network := find_ingress(transaction)) is not None:
-            user_id = next((item.id for item in transaction.all(Service) if uses_ingress(item.spec.task)), None)
-            tasks = () if user_id else _unfinished(transaction)
-            user_id = next((task.id for task in tasks if uses_ingress(task.spec)), user_id)
-            self._delete_unless_held(transaction, network, user_id)
+            self._delete_unless_held(transaction, network, _ingress_user(transaction))
 
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
         """Deletes a stack with its logins, networks, secrets and configs. Volumes are kept: they hold user data."""
@@ -206,11 +207,23 @@ def _unfinished(transaction: Transaction) -> Iterator[Task]:
     return filterfalse(task_states.is_terminal, reversed(transaction.all(Task)))
 
 
+def _ingress_user(transaction: Transaction) -> str | None:
+    """Returns the ID of a service or task that needs the ingress network, if there is one."""
+    for service in transaction.all(Service):
+        if uses_ingress(service.spec.task):
+            return service.id
+    for task in _unfinished(transaction):
+        if uses_ingress(task.spec):
+            return task.id
+    return None
+
+
 def _users(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -> dict[str, str]:
     """Returns the ID of a service or task that needs each of these networks, secrets and configs, if there is one."""
     users: dict[str, str] = {}
     for service in transaction.all(Service):
         previous = tolerate(service, used_ids, service.previous.spec) or set()
+        # A previous revision that can still get tasks keeps all that it uses.
         needed = previous if len(active_specs(service)) > 1 else previous & for_rollback
         needed.update(route.certificate_id for route in routes_among(service.entrances))
         users |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)

@@ -56,6 +56,7 @@ class TimestampCorrector:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        #: The wall clock minus the monotonic one, as of the last correction. `_step_ms` measures from it.
         self._offset_ms = 0
         self._offset_ms = self._step_ms()
         self._check_future = False
@@ -77,7 +78,8 @@ class TimestampCorrector:
         """Notes writes that overlap a clock step."""
         if kind not in _FIELDS or new is None:
             return
-        if (step_ms := self._step_ms()) and self._was_read_after(step_ms, new.meta.updated_at_unix_ms):
+        step_ms = self._step_ms()
+        if step_ms and self._was_read_after(step_ms, new.meta.updated_at_unix_ms):
             self._before_step.setdefault(object_id, old)
         if new.meta.updated_at_unix_ms > self._clock.unix_ms() + defaults.CLOCK_TOLERANCE_MS:
             self._check_future = True
@@ -110,7 +112,8 @@ class TimestampCorrector:
         return age_ms >= 0 if step_ms < 0 else age_ms < step_ms / 2
 
     def _plan(self, transaction: Transaction) -> None:
-        self._originals, self._done = [], 0
+        self._originals = []
+        self._done = 0
         if step_ms := self._step_ms():
             if not self._was_read_after(step_ms, transaction.now_unix_ms):
                 return  # the other loops still use the earlier time, so correct it in the next transaction
@@ -123,7 +126,8 @@ class TimestampCorrector:
             self._correct = lambda at_ms: at_ms + step_ms
         elif self._check_future:
             self._check_future = False
-            now_ms, items = transaction.now_unix_ms, list(_objects(transaction))
+            now_ms = transaction.now_unix_ms
+            items = list(_objects(transaction))
             future = sorted({at for item in items for at in _timestamps(item).values() if at > now_ms}, reverse=True)
             if future and future[0] > now_ms + defaults.CLOCK_TOLERANCE_MS:
                 _log.warning("clock.behind_stored_state", by_ms=future[0] - now_ms)
@@ -141,6 +145,7 @@ class TimestampCorrector:
         for path, at_ms in _timestamps(original).items() & _timestamps(current).items():
             *parents, name = path.split(".")
             setattr(reduce(getattr, parents, edited), name, self._correct(at_ms))
+        # The end of a restart delay is rightly in the future, so it moves with the task's creation.
         if isinstance(edited, Task) and edited.not_before_unix_ms:
             edited.not_before_unix_ms += edited.meta.created_at_unix_ms - current.meta.created_at_unix_ms
         if edited != current:

@@ -1,4 +1,14 @@
-"""Volume affinity: restricts a task to the nodes that hold its data, and explains why it waits for them."""
+"""Volume affinity: restricts a task to the nodes that hold its data, and explains why it waits for them.
+
+On another node, a task would silently get an empty volume of the same name. So it takes the first that exists of:
+
+1. its own replica's copy;
+2. the copy of another service's replica with the same number, as after a rename;
+3. another copy that its service can share;
+4. a new copy.
+
+docs/reference/volumes.md has the rules.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +24,7 @@ from orch_manager.control_loops.scheduler.filters import (
     refusal,
 )
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.control_loops.scheduler.volumes import Site
+from orch_manager.control_loops.scheduler.volumes import Site, User
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import DIVERGED, LEFT_BEHIND, SUPERSEDED, UNUSED, is_replica, local_volumes
 from orch_model.services.constraints import first_violated
@@ -50,15 +60,19 @@ class _Choice:
     """Chooses among the copies of one volume for the tasks of a service that have no copy of their own."""
 
     def __init__(self, volume: str, example: Task, requirements: Requirements, nodes: NodeSet) -> None:
-        self._requirements, self._infos = requirements, nodes.infos
+        self._requirements = requirements
+        self._infos = nodes.infos
         self._name = example.service_name if is_replica(example) else ""
         self._sites = [site for site in nodes.volumes.sites(volume) if site.node_id in nodes.infos]
         #: A service that has made a copy for itself gives each further replica a copy too.
         self._has_private_copy = any(map(self._is_private, self._sites))
         #: The nodes where other services have a replica with each number.
         self._by_slot: dict[int, set[str]] = {}
-        for site in () if is_standalone(example) else self._sites:
-            if not (self._has_private_copy and self._name in site.replicas) and self._is_allowed(site):
+        if is_standalone(example):
+            return  # its slot is not the number of a replica
+        for site in self._sites:
+            is_taken = self._has_private_copy and self._name in site.replicas
+            if not is_taken and self._is_allowed(site):
                 for slot in self._other_slots(site):
                     self._by_slot.setdefault(slot, set()).add(site.node_id)
 
@@ -78,7 +92,7 @@ class _Choice:
         spare = [site for site, rank in zip(self._sites, ranks, strict=True) if not rank]
         allowed = [*filter(self._is_allowed, best)] or [*filter(self._is_allowed, spare)]
         if not allowed and any(map(self._is_full, best)):
-            return frozenset()
+            return frozenset()  # only one replica fits beside that copy, so the further ones get their own
         return frozenset(site.node_id for site in allowed or best)
 
     def _other_slots(self, site: Site) -> set[int]:
@@ -102,7 +116,8 @@ class Affinities:
     """Finds the affinities of tasks that have the same service version and the same volumes."""
 
     def __init__(self, example: Task, nodes: NodeSet) -> None:
-        self._example, self._nodes = example, nodes
+        self._example = example
+        self._nodes = nodes
         self._volumes = local_volumes(example)
         self._requirements = Requirements.from_task(example)
         #: Global tasks and those with `x-orch.volume: any` use whatever copy their node has.
@@ -111,7 +126,8 @@ class Affinities:
 
     def for_task(self, task: Task) -> Affinity:
         """Returns the nodes with the data that a task means: its replica's own copy, or else that of other users."""
-        needs, is_own = [], False
+        needs = []
+        is_own = False
         for volume in self._volumes:
             own = self._nodes.volumes.own_node(volume, task)
             if own in self._nodes.infos and (self._follows_data or self._follows_transfer(task, volume, own)):
@@ -163,22 +179,24 @@ class Affinities:
         """
         if not self._follows_data:
             return []
-        index, infos, service_id = self._nodes.volumes, self._nodes.infos, self._requirements.service_id
-        users = dict.fromkeys(
-            user
-            for volume in self._volumes
-            if (others := index.other_users(volume, service_id)) and not index.sites(volume)
-            for user in others
-        )
+        index = self._nodes.volumes
+        infos = self._nodes.infos
+        service_id = self._requirements.service_id
+        users: dict[User, None] = {}
+        for volume in self._volumes:
+            others = index.other_users(volume, service_id)
+            if others and not index.sites(volume):
+                users.update(dict.fromkeys(others))
         created = {copy.node_id for copy in self._copies if copy.state == UNUSED and copy.node_id in infos}
         wishes = [{key for key in infos if not first_violated(user.constraints, infos[key].node)} for user in users]
         wishes += [{site.node_id for site in index.sites(volume)} for user in users for volume in sorted(user.volumes)]
         wishes.append({key for key in created if service_id not in infos[key].by_service})
         if not any(wishes):
             return []
-        best = {key for key, info in infos.items() if not first_rejection(self._requirements, info)[0]}
+        best = {key for key, info in infos.items() if not first_rejection(self._requirements, info).reason}
         for wish in wishes:
-            best = best & wish or best
+            if best & wish:  # a wish that would leave no node is ignored
+                best &= wish
         return sorted(best)
 
     def waiting_reason(self, task: Task, affinity: Affinity) -> str:
@@ -202,19 +220,16 @@ class Affinities:
         """Returns what the filters have against the nodes with a waiting task's data."""
         infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids[: defaults.TASK_REFUSALS])
         rejections = {info.node.id: first_rejection(self._requirements, info) for info in infos}
-        return [refusal(*each, [key], affinity.needs[0][0]) for key, each in rejections.items() if any(each)]
+        return [refusal(*each, [key], affinity.needs[0][0]) for key, each in rejections.items() if each.reason]
 
     def is_temporary(self, task: Task, affinity: Affinity) -> bool:
         """Returns whether the wait may end by itself, because a move, an import or a stopping task finishes."""
+        if self.held or self._awaits_predecessor(task):
+            return True
+        leaving = self._nodes.volumes.leaving
         infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids)
-        return (
-            bool(self.held)
-            or self._awaits_predecessor(task)
-            or any(
-                may_fit_after_stops(self._requirements, info)
-                or info.has_predecessor_of(task, self._nodes.volumes.leaving)
-                for info in infos
-            )
+        return any(
+            may_fit_after_stops(self._requirements, info) or info.has_predecessor_of(task, leaving) for info in infos
         )
 
     def _awaits_predecessor(self, task: Task) -> bool:
@@ -229,10 +244,11 @@ class Affinities:
 
     def _follows_transfer(self, task: Task, volume: str, node_id: str) -> bool:
         """Returns whether a task that may run anywhere waits for a move or an import, or was restarted by one."""
-        copy, info = self._nodes.volumes.copies(volume).get(node_id), self._nodes.infos[node_id]
+        copy = self._nodes.volumes.copies(volume).get(node_id)
+        info = self._nodes.infos[node_id]
         if copy is not None and copy.HasField("hold"):
             return True
-        return volume in task.expected_volumes and not first_rejection(self._requirements, info)[0]
+        return volume in task.expected_volumes and not first_rejection(self._requirements, info).reason
 
     def _name(self, node_id: str) -> str:
         """Returns a node's name for a command. If two nodes have one name, only the ID works."""
@@ -244,7 +260,9 @@ class Affinities:
         places = ", ".join(f"{volume} on {self._name(min(nodes))}" for volume, nodes in affinity.needs)
         # Prefer to leave a volume where it is if a constraint ties one of its users there.
         users = partial(self._nodes.volumes.other_users, service_id="")
-        target = min(max(affinity.needs, key=lambda need: any(user.constraints for user in users(need[0])))[1])
+        tied = [nodes for volume, nodes in affinity.needs if any(user.constraints for user in users(volume))]
+        _, first_nodes = affinity.needs[0]
+        target = min(tied[0] if tied else first_nodes)
         stray = next(volume for volume, nodes in affinity.needs if target not in nodes)
         advice = f"bring them together: orch volume move {stray} {self._name(target)}"
         return f"its volumes are on different nodes ({places}); {advice}"
@@ -263,7 +281,8 @@ class Affinities:
             return f"waiting: {self.blocked[info.node.id]}"
         if not reason and not is_stopping:
             return ""
-        node, move = self._name(info.node.id), f"orch volume move {volumes[0]} NODE"
+        node = self._name(info.node.id)
+        move = f"orch volume move {volumes[0]} NODE"
         waiting = f"waiting for volume {', '.join(volumes)} on {info.node.description.hostname or node}"
         if name == "ready":
             leave = f"to start elsewhere without the data: orch node drain --force {node}"

@@ -1,5 +1,7 @@
 """Finds the fewest moves that even out tasks, without any I/O. See docs/decisions/0087-rebalance.md.
 
+Evening out one service at a time can leave the nodes uneven, so all services are solved together as a flow problem.
+
 Tasks flow from their service, through its spread preferences and their node, into one sink. Each arc costs the square
 of its tasks, weighted in the scheduler's order of ranking, and a move costs least of all. Pushing tasks round cycles of
 negative cost, until none is left, gives a flow of minimum cost (Klein's cycle cancelling).
@@ -20,7 +22,9 @@ from orch_proto.objects_pb2 import Task
 
 #: The factor between two levels of the ranking. No sum of lower costs reaches it.
 _WEIGHT: Final = 1 << 40
+#: A service's ID followed by values of its spread preferences, a `_node_vertex`, or the sink.
 _Vertex = tuple[str, ...]
+_SINK: Final[_Vertex] = ()
 
 
 class Movable:
@@ -38,7 +42,10 @@ class Movable:
 
     def rejection(self, info: NodeInfo) -> str:
         """Returns why a node cannot take a further task, or an empty string."""
-        return next(filter(None, (first_rejection(needs, info)[1] for needs in self.needs)), "")
+        for needs in self.needs:
+            if reason := first_rejection(needs, info).reason:
+                return reason
+        return ""
 
 
 @dataclass(slots=True, eq=False)
@@ -49,6 +56,7 @@ class _Arc:
     count: int
 
     def cost(self, step: int) -> int:
+        """Returns how much a step changes the weighted square of the count."""
         return self.weight * (2 * step * self.count + 1)
 
     def allows(self, step: int) -> bool:
@@ -69,7 +77,8 @@ class _Share(_Arc):
     gain: int = 0
 
     def cost(self, step: int) -> int:
-        return _Arc.cost(self, step) + (step if 2 * self.gain + step > 0 else 0)
+        added_moves = step if 2 * self.gain + step > 0 else 0  # an arrival costs 1, and taking one back saves 1
+        return _Arc.cost(self, step) + added_moves
 
     def allows(self, step: int) -> bool:
         if step < 0:
@@ -78,7 +87,9 @@ class _Share(_Arc):
 
     def push(self, step: int) -> None:
         """Reserves room for each arrival. What leaves frees none, so that the moves can happen in any order."""
-        self.count, self.gain, example = self.count + step, self.gain + step, self.group.whole
+        self.count += step
+        self.gain += step
+        example = self.group.whole
         key = f"{example.id}+{max(self.gain, self.gain - step)}"
         if step < 0:
             self.info.drop(key)
@@ -90,6 +101,10 @@ class _Share(_Arc):
             self.info.put(task)
 
 
+def _node_vertex(node_id: str) -> _Vertex:
+    return "", node_id
+
+
 def plan_moves(movable: Sequence[Movable], nodes: NodeSet) -> list[tuple[Task, str]]:
     """Returns the tasks that should move, each with the ID of its new node.
 
@@ -98,25 +113,31 @@ def plan_moves(movable: Sequence[Movable], nodes: NodeSet) -> list[tuple[Task, s
         nodes: all nodes and tasks. It is changed.
     """
     arcs: dict[tuple[_Vertex, _Vertex], _Arc] = {
-        (("", node_id), ()): _Arc(_WEIGHT, info.staying_pods) for node_id, info in nodes.infos.items()
+        (_node_vertex(node_id), _SINK): _Arc(_WEIGHT, info.staying_pods) for node_id, info in nodes.infos.items()
     }
+    # For each service and each of its nodes, the arcs from the service to the sink.
     services: list[dict[_Share, list[_Arc]]] = []
     for group in movable:
-        needs, by_node = group.needs[0], defaultdict(list)
+        needs = group.needs[0]
+        by_node = defaultdict(list)
         for task in sorted(group.tasks, key=lambda task: -task.slot):
             by_node[task.node_id].append(task)
         services.append({})
         for node_id, info in nodes.infos.items():
-            count, path = info.load(needs.service_id)[0], []
+            count = info.load(needs.service_id)[0]
+            path = []
             if not count and group.rejection(info):
                 continue
             branch: _Vertex = (needs.service_id,)
             for level, descriptor in enumerate(needs.preferences):
-                key = branch, (branch := (*branch, preference_value(info.node, descriptor)))
-                path.append(arcs.setdefault(key, _Arc(_WEIGHT ** (2 + len(needs.preferences) - level), 0)))
-                path[-1].count += count
-            arcs[branch, ("", node_id)] = share = _Share(_WEIGHT**2, count, info, group, by_node[node_id])
-            services[-1][share] = [*path, share, arcs[("", node_id), ()]]
+                child = (*branch, preference_value(info.node, descriptor))
+                weight = _WEIGHT ** (2 + len(needs.preferences) - level)
+                arc = arcs.setdefault((branch, child), _Arc(weight, 0))
+                arc.count += count
+                path.append(arc)
+                branch = child
+            arcs[branch, _node_vertex(node_id)] = share = _Share(_WEIGHT**2, count, info, group, by_node[node_id])
+            services[-1][share] = [*path, share, arcs[_node_vertex(node_id), _SINK]]
     for least_saving in (_WEIGHT**2, 0):
         for paths in services:
             _move_greedily(paths, least_saving)
@@ -135,9 +156,10 @@ def _move_greedily(paths: Mapping[_Share, Sequence[_Arc]], least_saving: int) ->
         ranked = sorted(paths, key=lambda share: [arc.count for arc in paths[share]])
         source = next((paths[share] for share in reversed(ranked) if share.allows(-1)), ())
         target = next((paths[share] for share in ranked if share.allows(1)), ())
-        steps = [
-            each for old, new in zip(source, target, strict=False) if old is not new for each in ((old, -1), (new, 1))
-        ]
+        steps = []
+        for old, new in zip(source, target, strict=False):
+            if old is not new:
+                steps += [(old, -1), (new, 1)]
         if -sum(arc.cost(step) for arc, step in steps) <= least_saving:
             return
         for arc, step in steps:
@@ -151,19 +173,34 @@ def _cancel_cycles(arcs: Mapping[tuple[_Vertex, _Vertex], _Arc]) -> bool:
         graph[tail].append((head, arc, 1))
         graph[head].append((tail, arc, -1))
     parents: dict[_Vertex, tuple[_Vertex, _Arc, int]] = {}
-    distance, queue, queued, has_changed = dict.fromkeys(graph, 0), deque(graph), set(graph), False
+    distance = dict.fromkeys(graph, 0)
+    queue = deque(graph)
+    queued = set(graph)
+    has_changed = False
     while queue:
-        queued.remove(tail := queue.popleft())
+        tail = queue.popleft()
+        queued.remove(tail)
         for head, arc, step in graph[tail]:
-            if (length := distance[tail] + arc.cost(step)) >= distance[head] or not arc.allows(step):
+            length = distance[tail] + arc.cost(step)
+            if length >= distance[head] or not arc.allows(step):
                 continue
-            distance[head], parents[head], path = length, (tail, arc, step), [tail]
-            while path[-1] != head and path[-1] in parents:
-                path.append(parents[path[-1]][0])
-            for vertex in (cycle := path if path[-1] == head else []):
+            distance[head] = length
+            parents[head] = (tail, arc, step)
+            cycle = _closed_cycle(tail, head, parents)
+            for vertex in cycle:
                 _, used, direction = parents.pop(vertex)
                 used.push(direction)
                 has_changed = True
-            queue.extend(vertex for vertex in cycle or [head] if vertex not in queued)
-            queued.update(cycle or [head])
+            affected = cycle or [head]
+            queue.extend(vertex for vertex in affected if vertex not in queued)
+            queued.update(affected)
     return has_changed
+
+
+def _closed_cycle(tail: _Vertex, head: _Vertex, parents: Mapping[_Vertex, tuple[_Vertex, _Arc, int]]) -> list[_Vertex]:
+    """Returns the vertices of the cycle that the arc from `tail` to `head` closes, or an empty list."""
+    path = [tail]
+    while path[-1] != head and path[-1] in parents:
+        parent, _, _ = parents[path[-1]]
+        path.append(parent)
+    return path if path[-1] == head else []

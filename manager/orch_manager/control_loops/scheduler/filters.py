@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
@@ -59,7 +59,8 @@ class Requirements:
     @staticmethod
     def from_task(task: Task) -> Requirements:
         """Returns a task's requirements, which all tasks of a service version share."""
-        placement, reserved = task.spec.placement, task.spec.resources.reservations
+        placement = task.spec.placement
+        reserved = task.spec.resources.reservations
         return Requirements(
             service_id=task.service_id,
             spec_version=task.spec_version,
@@ -145,11 +146,9 @@ def _policy(requirements: Requirements, info: NodeInfo) -> str:
 
 
 def _networks(requirements: Requirements, info: NodeInfo) -> str:
-    return (
-        features.missing_feature_reason(requirements.networks, info.node.description.features)
-        if requirements.networks
-        else ""
-    )
+    if not requirements.networks:
+        return ""
+    return features.missing_feature_reason(requirements.networks, info.node.description.features)
 
 
 def _hostname(requirements: Requirements, info: NodeInfo) -> str:
@@ -197,14 +196,24 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
 _CHANGED_BY_PLACING: Final = tuple(each for each in FILTERS if each[0] in ("resource", "host-port", "max-replicas"))
 
 
+class Rejection(NamedTuple):
+    """Why a node cannot take a task. Both fields are empty if it can."""
+
+    filter: str
+    reason: str
+
+
+ACCEPTED: Final = Rejection("", "")
+
+
 def first_rejection(
     requirements: Requirements, info: NodeInfo, filters: Sequence[tuple[str, Filter]] = FILTERS
-) -> tuple[str, str]:
-    """Returns the name and reason of the first filter that rejects the node, or two empty strings."""
+) -> Rejection:
+    """Returns the name and reason of the first filter that rejects the node, or `ACCEPTED`."""
     for name, check in filters:
         if reason := check(requirements, info):
-            return name, reason
-    return "", ""
+            return Rejection(name, reason)
+    return ACCEPTED
 
 
 def may_fit_after_stops(requirements: Requirements, info: NodeInfo) -> bool:
@@ -215,8 +224,8 @@ def may_fit_after_stops(requirements: Requirements, info: NodeInfo) -> bool:
 
 def may_fit_after_recovery(requirements: Requirements, info: NodeInfo) -> bool:
     """Returns whether a node is rejected only for its reported problems, which may be temporary."""
-    problems = info.node.description.problems
-    if not problems or _ready(requirements, info) != ", ".join(problems):
+    has_other_obstacle = task_states.unavailable_reason(info.node, ignore_availability=requirements.is_pinned)
+    if has_other_obstacle or not info.node.description.problems:
         return False
     return not any(check(requirements, info) for _, check in FILTERS if check is not _ready)
 
@@ -227,7 +236,7 @@ def meets_placement(requirements: Requirements, node: Node) -> bool:
     return not (_constraints(requirements, info) or _platform(requirements, info))
 
 
-def rejection_after_placement(requirements: Requirements, info: NodeInfo) -> tuple[str, str]:
+def rejection_after_placement(requirements: Requirements, info: NodeInfo) -> Rejection:
     """Works like `first_rejection` for a node that was suitable before it took another task of the group."""
     return first_rejection(requirements, info, _CHANGED_BY_PLACING)
 

@@ -36,7 +36,8 @@ def _likeness(placement: Placement) -> bytes:
     task = placement.task
     facts = Task(service_id=task.service_id, spec_version=task.spec_version, node_id=task.node_id)
     facts.spec.placement.CopyFrom(task.spec.placement)
-    facts.status.message, facts.status.unschedulable = placement.reason, not placement.awaits_stop
+    facts.status.message = placement.reason
+    facts.status.unschedulable = not placement.awaits_stop
     facts.refusals.extend(placement.refusals)
     return hashlib.sha256(facts.SerializeToString(deterministic=True)).digest()
 
@@ -57,8 +58,9 @@ class Scheduler:
         self._on_round = on_round
         self._nodes = NodeSet()
         self._quotas = QuotaLedger()
-        #: Tasks with the same value are identical and have found no node for the same reasons.
+        #: The tasks to place, by ID. One that has found no node before may have its `_likeness`.
         self._pending: dict[str, bytes | None] = {}
+        #: The same for the tasks that have found no node, and wait for a change.
         self._unplaced: dict[str, bytes | None] = {}
         #: The unplaced tasks that may get a node when another task ends.
         self._crowded_out: dict[str, None] = {}
@@ -66,7 +68,8 @@ class Scheduler:
 
     def reset(self, reader: StoreReader) -> None:
         """Rebuilds the resource usage of every node."""
-        self._nodes, self._quotas = NodeSet(), QuotaLedger()
+        self._nodes = NodeSet()
+        self._quotas = QuotaLedger()
         self._pending, self._unplaced, self._crowded_out = {}, {}, {}
         replay(self.observe, [*reader.all(Node), *reader.all(VolumeCopy), *reader.all(Service), *reader.all(Task)])
 
@@ -110,12 +113,9 @@ class Scheduler:
         self._pending.pop(task_id, None)
         self._unplaced.pop(task_id, None)
         self._crowded_out.pop(task_id, None)
-        freed = (
-            isinstance(old, Task)
-            and old.node_id
-            and (task is None or task_states.is_terminal(task) or not task_states.should_run(task))
-        )
-        if freed:
+        had_node = isinstance(old, Task) and old.node_id
+        has_ended = task is None or task_states.is_terminal(task) or not task_states.should_run(task)
+        if had_node and has_ended:
             self._retry(self._crowded_out)
 
     def _retry(self, task_ids: Iterable[str] | None = None) -> None:
@@ -144,6 +144,7 @@ class Scheduler:
         before: dict[str, bytes | None] = {}
         added = added_bytes = 0
         for task_id in list(islice(self._pending, STAGED_OBJECTS)):
+            # A task that this step has already written takes no further room in the transaction.
             is_touched = (Task, task_id) in transaction.staged
             if added_bytes > defaults.BATCH_BYTES and not is_touched:
                 break
@@ -153,8 +154,9 @@ class Scheduler:
             task = transaction.get(Task, task_id)
             if task is not None and not _is_about_to_need_devices(transaction, task):
                 chosen.append(task)
-                added += not is_touched
-                added_bytes += 0 if is_touched else task.ByteSize()
+                if not is_touched:
+                    added += 1
+                    added_bytes += task.ByteSize()
         if not chosen:
             return None
         started = time.perf_counter()
@@ -173,16 +175,21 @@ class Scheduler:
 
     def _skip_identical(self, outcome: PlacementResult, before: dict[str, bytes | None]) -> None:
         """If a retry has changed nothing for a task, takes those that are like it out of the queue."""
+        # By likeness, whether the end of another task may help.
         hopeless: dict[bytes | None, bool] = {}
         for placement in outcome.placements:
             task = placement.task
-            if task.id in self._unplaced and not (
-                task.spec.container.mounts or task.service_id in outcome.handing_over
-            ):
+            if task.id not in self._unplaced:
+                continue
+            # Its volumes, or the task that it replaces, can set a task apart from the others of its service.
+            if not task.spec.container.mounts and task.service_id not in outcome.handing_over:
                 likeness = self._unplaced[task.id] = _likeness(placement)
                 if likeness == before[task.id]:
                     hopeless[likeness] = task.id in self._crowded_out
-        for task_id in [key for key, each in self._pending.items() if each in hopeless] if hopeless else ():
+        if not hopeless:
+            return
+        identical = [task_id for task_id, likeness in self._pending.items() if likeness in hopeless]
+        for task_id in identical:
             self._unplaced[task_id] = self._pending.pop(task_id)
             if hopeless[self._unplaced[task_id]]:
                 self._crowded_out[task_id] = None
@@ -203,7 +210,8 @@ class Scheduler:
         self._unplaced[placement.task.id] = None
         if placement.task.spec.container.mounts or not depends_only_on_nodes(placement.refusals):
             self._crowded_out[placement.task.id] = None
-        status, unschedulable = placement.task.status, not placement.awaits_stop
+        status = placement.task.status
+        unschedulable = not placement.awaits_stop
         # Only a new reason resets the flag, or every stop in a full cluster would rewrite all pending tasks.
         is_new = status.message != placement.reason or list(placement.task.refusals) != list(placement.refusals)
         if is_new or (unschedulable and not status.unschedulable):

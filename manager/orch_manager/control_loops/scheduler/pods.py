@@ -24,7 +24,8 @@ from orch_proto.objects_pb2 import Service, Task
 
 def _vetoes(sharer: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
     """Yields each node that a sharer cannot use, whatever room it has, with the reason."""
-    requirements, affinities = Requirements.from_task(sharer), Affinities(sharer, nodes)
+    requirements = Requirements.from_task(sharer)
+    affinities = Affinities(sharer, nodes)
     needs = affinities.for_task(sharer).needs
     checks = [check for name, check in FILTERS if name not in ("ready", "resource", "pod")]
     for node_id, info in nodes.infos.items():
@@ -88,9 +89,11 @@ def split_pods(reader: StoreReader, tasks: Sequence[Task]) -> tuple[list[Task], 
     """Splits pending tasks into those outside pods and those in pods. It adds the other pending tasks of each pod."""
     services = filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks}))
     owners = {service.id for service in services if len(running_members(reader, service)) > 1}
-    alone, members = [], dict[str, Task]()
+    alone = []
+    members = dict[str, Task]()
     for task in tasks:
-        if not partner_of(task.spec) and not (task.service_id in owners and is_open(task)):
+        is_owner = task.service_id in owners and is_open(task)
+        if not is_owner and not partner_of(task.spec):
             alone.append(task)
         elif task.id not in members:
             mates = (mate for mate in pod_tasks(reader, task) if mate.status.state == task_states.PENDING)
@@ -107,13 +110,18 @@ def place_pods(reader: StoreReader, tasks: Sequence[Task], nodes: NodeSet, now_m
     return [placement for result in results for placement in result or ()]
 
 
-def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
+def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> tuple[list[Task], str]:
+    """Returns a task for each member of a pod, with the owner's first, and the name of a member to wait for, if any."""
     owner, *others = pod_tasks(reader, next(iter(pending.values())))
+    pod = [owner]
     service = reader.get(Service, owner.service_id)
-    pod, missing = [owner], "" if service and is_open(owner) and not partner_of(owner.spec) else "its partner"
+    if service is None:
+        return pod, "its partner"
+    has_owner = is_open(owner) and not partner_of(owner.spec)
+    missing = "" if has_owner else "its partner"
     live = {task.service_name: task for task in (owner, *others) if task_states.should_run(task)}
     members = {owner.service_name: owner}
-    for sharer in running_members(reader, service)[1:] if service else ():
+    for sharer in running_members(reader, service)[1:]:
         name = sharer.spec.annotations.name
         task = live.get(name) or _stand_in(sharer, members, now_ms)
         if task is None:
@@ -122,8 +130,16 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
         members[name] = task
         waits = is_waiting(sharer) and task.spec.pod_version == sharer.spec.task.pod_version
         is_held = sharer.pending_delete or waits or sharer.fault or partner_of(task.spec) not in live
-        if owner.id in pending and not is_held and task.id not in pending:
+        lags_behind = owner.id in pending and task.id not in pending
+        if lags_behind and not is_held:  # one that is held back joins the pod later
             missing = name
+    return pod, missing
+
+
+def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
+    """Places the pending tasks of one pod: beside their owner if that has a node, and otherwise all together."""
+    pod, missing = _assemble(reader, pending, now_ms)
+    owner = pod[0]
     if not missing and owner.status.state >= task_states.ASSIGNED:
         return [_join(task, pod, nodes, now_ms) for task in pending.values()]
     if missing or owner.id not in pending:
@@ -140,7 +156,10 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
 def _stand_in(sharer: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
     """Returns the task that a sharer will get in a pod, if any. The node must suit one that starts later too."""
     partner = members.get(partner_of(sharer.spec.task)) or members.get(partner_of(sharer.previous.spec.task))
-    if partner is None or sharer.pending_delete or (revision := revision_beside(partner, sharer)) is None:
+    if partner is None or sharer.pending_delete:
+        return None
+    revision = revision_beside(partner, sharer)
+    if revision is None:
         return None
     service = sharer if revision is sharer else without_candidate(sharer)
     return task_states.new_task(service, slot_of(partner), task_id=sharer.id, now_ms=now_ms)

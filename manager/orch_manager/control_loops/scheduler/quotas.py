@@ -47,16 +47,19 @@ class _Account:
         return f"the quota of team {self.team.name} is used up (see orch team ls)" if is_over else ""
 
     def add(self, task: Task) -> None:
-        key, memory_bytes = self._charges[task.id] = (task.service_id, slot_of(task)), charged_memory_bytes(task.spec)
+        key = (task.service_id, slot_of(task))
+        memory_bytes = charged_memory_bytes(task.spec)
+        self._charges[task.id] = (key, memory_bytes)
         self._set_slot(key, [*self._memory_by_slot.get(key, ()), memory_bytes])
         if not task_states.should_run(task):
             self.stopping.add(task.id)
 
     def remove(self, task_id: str) -> None:
         if charge := self._charges.pop(task_id, None):
-            left = list(self._memory_by_slot[charge[0]])
-            left.remove(charge[1])
-            self._set_slot(charge[0], left)
+            key, memory_bytes = charge
+            left = list(self._memory_by_slot[key])
+            left.remove(memory_bytes)
+            self._set_slot(key, left)
             self.stopping.discard(task_id)
 
     def _set_slot(self, key: tuple[str, Slot], memory_bytes: list[int]) -> None:

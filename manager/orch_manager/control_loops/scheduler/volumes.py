@@ -73,11 +73,15 @@ class VolumeIndex:
             for volume in known.volumes:
                 _discard(self._users, volume, service_id)
         self.leaving.discard(service_id)
-        if service is not None and service.pending_delete and volume_sources(service.spec.task):
-            self.leaving.add(service_id)
-        if service is None or service.pending_delete or is_global(service) or not stays_with_volumes(service.spec.task):
+        if service is None:
             return
         spec = service.spec.task
+        if service.pending_delete:
+            if volume_sources(spec):
+                self.leaving.add(service_id)
+            return
+        if is_global(service) or not stays_with_volumes(spec):
+            return
         self._by_service[service_id] = user = User(frozenset(volume_sources(spec)), constraints_of(spec))
         for volume in user.volumes:
             self._users.setdefault(volume, {})[service_id] = user
