@@ -1,6 +1,7 @@
 """The store never repeats a step of the control loops, even if another waiting writer writes the same object."""
 
 import asyncio
+from types import SimpleNamespace
 
 from orch_manager.clock import SystemClock
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
@@ -39,7 +40,7 @@ def report_failure(transaction: Transaction) -> None:
 def test_a_step_runs_once_and_observes_the_other_write(bench: StoreBench) -> None:
     """A task's failure is counted once, and is not mistaken for the echo of the step's write."""
     failures: list[Task] = []
-    loop = StopEverything(failures.append)
+    loop = StopEverything(SimpleNamespace(task_failed=failures.append))
 
     async def play(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
