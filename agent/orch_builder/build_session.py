@@ -75,7 +75,7 @@ def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Pat
             for name, listing in {"": request.context, **request.folders}.items():
                 scoped = _scoped(listing, environment.scope)
                 build_contexts[name] = _receive(session, name, scoped, contexts, exit_stack)
-        session.set_timeout(None)
+        session.set_timeout(None)  # After its upload, the client may be silent until the build ends.
         finished = threading.Event()
         watcher = threading.Thread(
             target=_watch_client, args=(session, agents, finished, cancel), name="client", daemon=True
@@ -185,9 +185,10 @@ def _run_settings(request: BuildRequest, environment: BuildEnvironment) -> RunSe
         is_host_network_allowed=environment.allows_host_network and not environment.scope.team,
         network=environment.network,
     )
-    for name, limits in settings.ulimits.items():
-        if environment.scope.team and (excess := excessive_ulimit(name, *limits)):
-            raise NotPermitted(f"a member of a team may not request {excess}; lower it, or ask an admin")
+    if environment.scope.team:
+        for name, limits in settings.ulimits.items():
+            if excess := excessive_ulimit(name, *limits):
+                raise NotPermitted(f"a member of a team may not request {excess}; lower it, or ask an admin")
     return settings
 
 
@@ -199,9 +200,8 @@ def _receive(
     exit_stack: contextlib.ExitStack,
 ) -> BuildContext:
     """Requests the missing files of a build context from the client and returns the updated context."""
-    received = exit_stack.enter_context(
-        store.opened(context_key(listing.owner, listing.directory) if listing.owner else "")
-    )
+    key = context_key(listing.owner, listing.directory) if listing.owner else ""
+    received = exit_stack.enter_context(store.opened(key))
     needed = received.compare(listing.entries)
     session.send_json(protocol.NEED, [name, needed])
     label = f"the build context {name}" if name else "the build context"

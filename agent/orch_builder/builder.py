@@ -128,7 +128,8 @@ class Builder:
         plan = stages.plan(parse(dockerfile, file=file), args, named_contexts, platform)
         needed = plan.needed(target)
         _check_values(plan.dockerfile, needed)
-        log = StepLog(progress, sum(1 + len(stage.instructions) for stage in needed) if classic else 0)
+        classic_steps = sum(1 + len(stage.instructions) for stage in needed) if classic else 0
+        log = StepLog(progress, classic_steps)
         for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
             log.emit_warning(f"the build argument {name} is not declared by any ARG")
         opening = secret_files.open_secrets(secrets or {}, self._secrets_dir, sockets=bool(agents))
@@ -177,7 +178,9 @@ class Builder:
 
     def _export(self, job: Job, state: StageState, labels: Mapping[str, str], names: Sequence[Reference]) -> ImageInfo:
         """Registers the final stage as an image."""
-        step = (StepLog(lambda _event: None) if job.classic else job.log).start_step("exporting to image")
+        # The steps of a classic build are its instructions, so this one is not reported.
+        log = StepLog(lambda _event: None) if job.classic else job.log
+        step = log.start_step("exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
         if job.platform:  # As in BuildKit, this applies even if the last stage is based on another platform.
             target = parse_platform(job.platform)
@@ -202,8 +205,10 @@ def _check_values(dockerfile: Dockerfile, needed: Sequence[stages.Stage]) -> Non
     Raises:
         DockerfileError: a value is invalid.
     """
-    for item in (item for stage in needed for item in stage.instructions):
-        fail = partial(dockerfile.error, item.line)
-        metadata.check(item, escape=dockerfile.escape, fail=fail)
-        if not _NOT_LITERAL.intersection("".join(item.repeated.get("mount", ()))):
-            mount_specs.read(item, "/", str, fail)
+    for stage in needed:
+        for item in stage.instructions:
+            fail = partial(dockerfile.error, item.line)
+            metadata.check(item, escape=dockerfile.escape, fail=fail)
+            mounts_are_literal = _NOT_LITERAL.isdisjoint("".join(item.repeated.get("mount", ())))
+            if mounts_are_literal:
+                mount_specs.read(item, "/", lambda text: text, fail)

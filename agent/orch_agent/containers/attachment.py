@@ -57,6 +57,7 @@ class Attachment(StreamForwarder):
         """
         listening = asyncio.get_running_loop().create_task(self.listen())
         try:
+            # A client that runs a container attaches before the start, so that it misses no output.
             if is_standalone(self._controller.task) and self._controller.status.state < TASK_STATE_STARTING:
                 await self._attach_at_start(listening)
             else:
@@ -64,6 +65,7 @@ class Attachment(StreamForwarder):
                 await self._confirm(terminal=self.terminal >= 0, stdin=self.stdin >= 0)
             self.accepts_input.set()
             self.start_pumps()
+            # Wait until the client has left, or until every output has ended.
             waiting: set[asyncio.Future[None]] = {listening, *self._pumps}
             while listening in waiting and len(waiting) > 1:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -128,7 +130,7 @@ class Attachment(StreamForwarder):
                     _, response = supervisor.send(
                         names.OP_ATTACH, {"id": task.id, "lossless": is_standalone(task)}, descriptors
                     )
-                    kind = await response
+                    offered = await response
                     if task.spec.standalone.stdin_once and not self._call.no_stdin:
                         # This client now holds the only write end, so the task also sees end of file if the client
                         # dies.
@@ -141,12 +143,12 @@ class Attachment(StreamForwarder):
                     os.close(writer)
             theirs.close()
             input_fd = await receive_descriptor(ours)
-        if kind["terminal"]:
+        if offered["terminal"]:
             self.terminal = input_fd
-        if kind["stdin"] and not self._call.no_stdin:
+        if offered["stdin"] and not self._call.no_stdin:
             self.stdin = input_fd
             PIPES.hold(input_fd)
-        elif input_fd >= 0 and not kind["terminal"]:
+        elif input_fd >= 0 and not offered["terminal"]:
             PIPES.close(input_fd)
         if self.terminal >= 0 and self._call.rows:
             # A size change makes the program redraw, so a client that attaches later sees the whole screen.

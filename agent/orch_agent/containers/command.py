@@ -57,7 +57,7 @@ class Command(StreamForwarder):
         """
         response = await (self._start_with_terminal() if self._call.tty else self._start_with_pipes())
         # Arguments can contain passwords, and every role can read events.
-        program = "".join(self._call.command[:1])[:_EVENT_TEXT_LENGTH]
+        program = self._call.command[0][:_EVENT_TEXT_LENGTH] if self._call.command else ""
         for action in ("exec_create", "exec_start"):
             self._record_event(self._call.task_id, f"{action}: {program}", {"execID": self._id})
         loop = asyncio.get_running_loop()
@@ -110,15 +110,17 @@ class Command(StreamForwarder):
     async def _start_with_pipes(self) -> asyncio.Future[dict[str, Any]]:
         theirs: list[int] = []
         try:
-            for number, stream in ((0, ""), (1, "stdout"), (2, "stderr")):
+            for stream in ("stdin", "stdout", "stderr"):
                 reader, writer = os.pipe2(os.O_CLOEXEC)
-                ours = writer if number == 0 else reader
-                theirs.append(reader if number == 0 else writer)
-                os.set_blocking(ours, False)
-                if number == 0:
+                if stream == "stdin":
+                    ours = writer
+                    theirs.append(reader)
                     self.stdin = ours
                 else:
+                    ours = reader
+                    theirs.append(writer)
                     self.outputs.append((ours, stream))
+                os.set_blocking(ours, False)
                 PIPES.hold(ours)
             self._sequence, response = self._supervisor.send(names.OP_EXEC, self._fields(), theirs)
         except BaseException:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from orch_runtime import pipe_server
 
 _Result = TypeVar("_Result")
-#: Holds the pipes that a container has too. The functions below use it for those.
+#: Holds the pipes that a container has too, and could keep locked. The functions below go through it for those.
 PIPES = pipe_server.PipeServer()
 
 
@@ -25,7 +25,8 @@ async def _call(
     if channel is None:
         return call(descriptor, argument)
     pipe_server.request(channel, call, argument)
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     loop.add_reader(channel, ready.set)
     try:
         await _either(ready, closed)

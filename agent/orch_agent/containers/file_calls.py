@@ -109,7 +109,8 @@ class FileCalls:
                 run.tracker.record_pause(paused=operation == names.OP_PAUSE)
 
         async with root.lock:
-            if not is_wanted or (run := root.run) is None or run.is_finished or run.tracker.paused:
+            run = root.run if is_wanted else None
+            if run is None or not _can_write(run):
                 yield
                 return
             marker = self._context.records.commit_pause(run.task.id)
@@ -154,6 +155,10 @@ async def _copy_turn(root: ContainerRoot) -> AsyncIterator[None]:
         root.copy_lock.release()
 
 
+def _can_write(run: TaskController) -> bool:
+    return not run.is_finished and not run.tracker.paused
+
+
 def _added_by_node(root: ContainerRoot) -> list[str]:
     return [*root.mount_points, *INIT_FILES]
 
@@ -164,9 +169,8 @@ async def _send_to_client(request: CopyOut | PackRoot, client: ClientStream) -> 
 
 def _settings(task: Task, node: NodeFacts) -> dict[str, object]:
     """Returns the settings of a container that an image can hold, in the form of an image's configuration."""
-    spec, health = task.spec.container, task.spec.container.healthcheck
-    times_ms = {"Interval": health.interval_ms, "Timeout": health.timeout_ms, "StartPeriod": health.start_period_ms}
-    times = {name: time_ms * 10**6 for name, time_ms in {**times_ms, "StartInterval": health.start_interval_ms}.items()}
+    spec = task.spec.container
+    health = spec.healthcheck
     anonymous = (mount for mount in spec.mounts if mount.type == types.MOUNT_TYPE_VOLUME and not mount.source)
     ports = (f"{port.target_port}/{enum_word(types.PortProtocol, port.protocol)}" for port in task.endpoint.ports)
     return {
@@ -179,5 +183,12 @@ def _settings(task: Task, node: NodeFacts) -> dict[str, object]:
         "Volumes": dict.fromkeys(mount.target for mount in anonymous),
         "Labels": dict(spec.labels),
         "StopSignal": spec.stop_signal,
-        "Healthcheck": {"Test": [*health.test], "Retries": health.retries, **times},
+        "Healthcheck": {
+            "Test": [*health.test],
+            "Retries": health.retries,
+            "Interval": health.interval_ms * 10**6,
+            "Timeout": health.timeout_ms * 10**6,
+            "StartPeriod": health.start_period_ms * 10**6,
+            "StartInterval": health.start_interval_ms * 10**6,
+        },
     }

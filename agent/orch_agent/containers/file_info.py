@@ -52,7 +52,8 @@ def _link_target(root: int, path: str, link: int) -> str:
     except KernelError:  # This is a dangling link.
         return posixpath.normpath(posixpath.join(posixpath.dirname(path), os.readlink("", dir_fd=link)))
     try:
-        outer, inner = (Path(f"/proc/self/fd/{descriptor}").readlink() for descriptor in (root, target))
+        outer = Path(f"/proc/self/fd/{root}").readlink()
+        inner = Path(f"/proc/self/fd/{target}").readlink()
         return str("/" / inner.relative_to(outer))
     finally:
         os.close(target)
@@ -69,10 +70,11 @@ def list_changes(upper: Path, lower: Sequence[str], mounted: Collection[str]) ->
     Raises:
         RelayFailed: the list is too long.
     """
-    changes, size_bytes = [], 0
+    changes = []
+    size_bytes = 0
     original = MergedTree(lower).root() if lower else None
     for change in _compare(str(upper), "", original, {*mounted, *INIT_FILES}, is_replaced=False):
-        size_bytes += change.ByteSize() + 5
+        size_bytes += change.ByteSize() + 5  # with its tag and length
         if size_bytes > _MAX_CHANGES_BYTES:
             raise RelayFailed("RESOURCE_EXHAUSTED", "too many files have changed; run find in the container instead")
         changes.append(change)
@@ -90,12 +92,14 @@ def _compare(
     try:
         here = f"/proc/self/fd/{descriptor}"
         is_replaced = is_replaced or is_opaque(f"{here}/.")
+        # A directory that was removed and created again hides the image's files without a whiteout for each.
         if is_replaced and original is not None:
             for old in MergedTree(original.sources).children(original):
                 if not os.path.lexists(f"{here}/{posixpath.basename(old.path)}"):
                     yield FileChange(path=_printable(old.path), kind=FileChange.KIND_DELETED)
         for entry in Path(here).iterdir():
-            if (child := f"{path}/{entry.name}") not in omitted:
+            child = f"{path}/{entry.name}"
+            if child not in omitted:
                 before = MergedTree.child(original, entry.name) if original else None
                 yield from _compare_entry(entry, child, before, omitted, is_replaced=is_replaced)
     finally:
@@ -109,14 +113,20 @@ def _compare_entry(
         status = entry.lstat()
     except FileNotFoundError:
         return
+    # The layer has the parents of what the node created. They count only if something else in them has changed.
     is_listed = not any(omitted_path.startswith(f"{path}/") for omitted_path in omitted)
     if stat.S_ISDIR(status.st_mode) and path.count("/") < _MAX_DEPTH:
         for change in _compare(str(entry), path, original, omitted, is_replaced=is_replaced):
             is_listed = True
             yield change
     if is_listed:
-        kind = FileChange.KIND_MODIFIED if original else FileChange.KIND_ADDED
-        yield FileChange(path=_printable(path), kind=FileChange.KIND_DELETED if is_whiteout(status) else kind)
+        yield FileChange(path=_printable(path), kind=_change_kind(status, original))
+
+
+def _change_kind(status: os.stat_result, original: Node | None) -> FileChange.Kind.ValueType:
+    if is_whiteout(status):
+        return FileChange.KIND_DELETED
+    return FileChange.KIND_MODIFIED if original else FileChange.KIND_ADDED
 
 
 def _printable(path: str) -> str:

@@ -14,6 +14,13 @@ from orch_support.text import is_decimal
 MAX_PASSWD_BYTES = 1 << 20
 MAX_COMMAND_BYTES = 4096
 _PSEUDO_TERMINAL_MAJORS = range(136, 144)
+# Positions in /proc/PID/stat, counted from the field after the program's name.
+_PARENT = 1
+_TERMINAL = 4
+_USER_TICKS = 11
+_SYSTEM_TICKS = 12
+_START_TICKS = 19
+_RESIDENT_PAGES = 21
 
 
 def read_processes(pids: Iterable[int], container_pid: int, started_at_unix_ms: int) -> list[calls.ContainerProcess]:
@@ -27,16 +34,16 @@ def read_processes(pids: Iterable[int], container_pid: int, started_at_unix_ms: 
     names = user_names(container_pid)
     boot_ms = _boot_time_ms()
     found = []
-    inner: dict[int, int] = {}
+    inner_pids: dict[int, int] = {}
     for pid in sorted(pids):
         try:
             process, parent = _read_process(pid, boot_ms, names)
         except (FileNotFoundError, ProcessLookupError, IndexError, ValueError):
             continue
-        inner[pid] = process.pid
+        inner_pids[pid] = process.pid
         found.append((process, parent))
     for process, parent in found:
-        process.parent_pid = inner.get(parent, 0)
+        process.parent_pid = inner_pids.get(parent, 0)
         process.started_at_unix_ms = max(process.started_at_unix_ms, started_at_unix_ms)
     return [process for process, _ in found]
 
@@ -59,6 +66,7 @@ def _read_process(pid: int, boot_ms: int, names: dict[int, str]) -> tuple[calls.
     """Returns a process and the host PID of its parent. See /proc/pid/stat in proc(5)."""
     directory = Path(f"/proc/{pid}")
     text = (directory / "stat").read_text(encoding="utf-8", errors="replace")
+    # The name is in parentheses, and may itself contain spaces and parentheses.
     name = text[text.index("(") + 1 : text.rindex(")")]
     fields = text[text.rindex(")") + 2 :].split()
     ticks = os.sysconf("SC_CLK_TCK")
@@ -71,19 +79,23 @@ def _read_process(pid: int, boot_ms: int, names: dict[int, str]) -> tuple[calls.
     uid = IdShift.containing(host_uid).to_container(host_uid)
     with (directory / "cmdline").open("rb") as file:
         arguments = file.read(MAX_COMMAND_BYTES).rstrip(b"\0").replace(b"\0", b" ")
-    terminal = int(fields[4])
-    on_terminal = terminal >> 8 & 0xFFF in _PSEUDO_TERMINAL_MAJORS
     process = calls.ContainerProcess(
         user=names.get(uid, str(uid)),
         pid=int(status["NSpid"].split()[-1]),
         node_pid=pid,
-        started_at_unix_ms=boot_ms + int(fields[19]) * 1000 // ticks,
-        cpu_time_ms=(int(fields[11]) + int(fields[12])) * 1000 // ticks,
-        terminal=f"pts/{terminal & 0xFF | terminal >> 12 & 0xFFF00}" if on_terminal else "",
+        started_at_unix_ms=boot_ms + int(fields[_START_TICKS]) * 1000 // ticks,
+        cpu_time_ms=(int(fields[_USER_TICKS]) + int(fields[_SYSTEM_TICKS])) * 1000 // ticks,
+        terminal=_terminal_name(int(fields[_TERMINAL])),
         command=arguments.decode(errors="replace") or f"[{name}]",
-        resident_bytes=int(fields[21]) * os.sysconf("SC_PAGE_SIZE"),
+        resident_bytes=int(fields[_RESIDENT_PAGES]) * os.sysconf("SC_PAGE_SIZE"),
     )
-    return process, int(fields[1])
+    return process, int(fields[_PARENT])
+
+
+def _terminal_name(device: int) -> str:
+    major = (device >> 8) & 0xFFF
+    minor = (device & 0xFF) | ((device >> 12) & 0xFFF00)
+    return f"pts/{minor}" if major in _PSEUDO_TERMINAL_MAJORS else ""
 
 
 def _boot_time_ms() -> int:

@@ -85,7 +85,8 @@ class ContainerRoots:
         root = self._roots.setdefault(key, ContainerRoot(self._task(task_id)))  # It may have been removed meanwhile.
         if not root.users:
             root.cleanup.enter_context(self._context.open_layers.hold(key))
-            root.run = next(iter(self._runs(key)), None)
+            runs = self._runs(key)
+            root.run = runs[0] if runs else None
         root.users += 1
         try:
             if root.directory < 0:
@@ -102,7 +103,7 @@ class ContainerRoots:
         controller = self._worker.controllers.get(task_id)
         task = controller.task if controller else self._worker.assigned.tasks.get(task_id)
         is_live = controller is not None and not controller.is_finished
-        if task is None or not (is_live or (is_standalone(task) and task.desired_state < TASK_STATE_REMOVE)):
+        if task is None or not (is_live or _keeps_files(task)):
             raise RelayFailed("NOT_FOUND", f"task {task_id} is no longer on this node; check it with orch ps -a")
         return task
 
@@ -110,11 +111,17 @@ class ContainerRoots:
         return [run for run in self._worker.controllers.values() if run.uses_layer and container_key(run.task) == key]
 
     def _is_busy(self, key: str) -> bool:
-        is_closing = key in self._context.open_layers
-        return is_closing or not self._worker.has_adopted_tasks or any(not _is_running(run) for run in self._runs(key))
+        """Returns whether the layer of a container without an open root may be mounted, but cannot be entered."""
+        if key in self._context.open_layers:  # Its last root is still being closed.
+            return True
+        if not self._worker.has_adopted_tasks:  # After a restart, the agent does not know yet what runs.
+            return True
+        return any(not _is_running(run) for run in self._runs(key))
 
     async def _mount(self, root: ContainerRoot) -> None:
-        if root.directory >= 0 or (root.run and await self._enter(root, root.run.task.id)):
+        if root.directory >= 0:  # Another call has opened it while this one waited for the lock.
+            return
+        if root.run and await self._enter(root, root.run.task.id):
             return
         if not is_standalone(root.task):
             raise RelayFailed("FAILED_PRECONDITION", "the container is not running; check it with orch ps -a")
@@ -130,7 +137,7 @@ class ContainerRoots:
             if not await self._enter(root, stand_in.id):
                 raise RelayFailed("UNAVAILABLE", "the runtime lost the container's files; try again")
         finally:
-            await runtime.delete(stand_in.id)
+            await runtime.delete(stand_in.id)  # The open namespace keeps the mounts in place.
 
     async def _enter(self, root: ContainerRoot, container_id: str) -> bool:
         """Opens the mounts of one of the runtime's containers. Returns False if it has exited."""
@@ -142,14 +149,18 @@ class ContainerRoots:
         async with AsyncExitStack() as opened:
             try:
                 pid = await current_pid()
-                opened.callback(os.close, namespace := os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY))
-                opened.callback(os.close, directory := os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY))
+                namespace = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
+                opened.callback(os.close, namespace)
+                directory = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_DIRECTORY)
+                opened.callback(os.close, directory)
                 mount_points = mount_targets(pid)
                 if await current_pid() != pid:  # The PID may have been reused before it was opened.
                     return False
             except (LinkRefused, FileNotFoundError, ProcessLookupError):
                 return False
-            root.directory, root.namespace, root.mount_points = directory, namespace, mount_points
+            root.directory = directory
+            root.namespace = namespace
+            root.mount_points = mount_points
             await root.cleanup.enter_async_context(opened.pop_all())
         return True
 
@@ -160,6 +171,11 @@ async def _wait_while(condition: Callable[[], object]) -> None:
             return
         await asyncio.sleep(POLL_S)
     raise RelayFailed("UNAVAILABLE", "the container is still starting or exiting; try again")
+
+
+def _keeps_files(task: Task) -> bool:
+    """Returns whether a task has its files even while it does not run."""
+    return is_standalone(task) and task.desired_state < TASK_STATE_REMOVE
 
 
 def _is_running(run: TaskController) -> bool:
@@ -176,9 +192,12 @@ def _stand_in(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
     spec = stand_in.spec.container
     for setting in _PROGRAM_SETTINGS:
         spec.ClearField(setting)
-    spec.user, spec.entrypoint_set, spec.entrypoint[:] = "0:0", True, ["none"]
+    spec.user = "0:0"
+    spec.entrypoint_set = True
+    spec.entrypoint[:] = ["none"]
     for mount in spec.mounts:
-        mount.source, mount.target = expand(mount.source, task, node), expand(mount.target, task, node)
+        mount.source = expand(mount.source, task, node)
+        mount.target = expand(mount.target, task, node)
         if mount.type == MOUNT_TYPE_TMPFS:
             mount.tmpfs.size_bytes = defaults.SHM_SIZE_BYTES  # No memory limit of the task bounds it here.
     return stand_in, TaskDependencies(

@@ -72,7 +72,10 @@ class ContainerCalls:
         slots = self._connection_slots if kind == "port_forward" else self._slots
         try:
             with slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
-                await (self._files.serve if kind in FILE_CALLS else self._serve)(kind, call, client)
+                if kind in FILE_CALLS:
+                    await self._files.serve(kind, call, client)
+                else:
+                    await self._serve(kind, call, client)
         except LinkRefused as error:
             raise RelayFailed("FAILED_PRECONDITION", str(error)) from error
 
@@ -86,7 +89,7 @@ class ContainerCalls:
         if kind == "port_forward":
             if port := call.port_forward.port:
                 await forward_connection(controller.connect, port, client)
-            else:
+            else:  # The client only checks that it may reach the task.
                 await client.send(calls.RelayOutput(result=calls.RelayResult()))
             return
         if kind == "attach":
@@ -120,7 +123,8 @@ async def _kill(
     prepared = controller.prepared
     if prepared is None or not controller.status.container.pid:
         raise RelayFailed("FAILED_PRECONDITION", _NOT_RUNNING)
-    number = signal_number(call.signal or str(int(prepared.stop_signal if call.stop else signal.SIGKILL)))
+    default_signal = prepared.stop_signal if call.stop else signal.SIGKILL
+    number = signal_number(call.signal or str(int(default_signal)))
     if not number:
         raise RelayFailed("INVALID_ARGUMENT", f"invalid signal {call.signal!r}: use a number or a name such as TERM")
     if call.stop:
@@ -129,7 +133,7 @@ async def _kill(
     else:
         record_event(controller.task.id, "kill", {"signal": str(number)})
         await supervisor.call(names.OP_KILL, {"id": controller.task.id, "signal": number})
-        if number != signal.SIGKILL:
+        if number != signal.SIGKILL:  # The program may survive any other signal, so there is no exit to wait for.
             return calls.RelayResult()
     try:
         async with asyncio.timeout(KILL_WAIT_S):

@@ -128,7 +128,8 @@ class BuildServer:
                         await client.send(calls.RelayOutput(data=data))
                 outcome = calls.RelayOutput(result=calls.RelayResult())
                 if finder.failure:  # the manager takes the audit record's outcome from this message
-                    outcome.error.code, outcome.error.message = finder.failure["code"], finder.failure["message"]
+                    outcome.error.code = finder.failure["code"]
+                    outcome.error.message = finder.failure["message"]
                 await client.send(outcome)
                 await client.finish(forwarder)
             finally:

@@ -214,13 +214,13 @@ class ImageGarbageCollector:
         in_use = set(self._in_use())
         last_used = {image.id: self._images.last_used_s(image.id) for image in self._images.list()}
         oldest_s = self._now_s() - min_age_s
-        chosen = [
-            image
-            for image in self._images.list()
-            if image.id not in in_use
-            and (named or not image.references)
-            and last_used.get(image.id, oldest_s) <= oldest_s
-        ]
+        chosen = []
+        for image in self._images.list():
+            is_in_scope = named or not image.references
+            if image.id in in_use or not is_in_scope:
+                continue
+            if last_used.get(image.id, oldest_s) <= oldest_s:
+                chosen.append(image)
         return sorted(chosen, key=lambda image: (bool(image.references), last_used.get(image.id, 0.0)))
 
     async def _needed_ids(self, candidates: Sequence[ImageInfo]) -> set[str]:
@@ -259,7 +259,7 @@ class ImageGarbageCollector:
         for image in unused:
             if has_enough_space():
                 break
-            if image.references and cache_pending:
+            if image.references and cache_pending:  # The build cache goes before the first tagged image.
                 cache_pending = False
                 freed += self._cache.clear()
                 if has_enough_space():

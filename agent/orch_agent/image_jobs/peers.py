@@ -24,6 +24,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_rpc.errors import from_status
 from orch_support import loggers
+from orch_support.errors import ExplainedError
 
 log = loggers.get("images")
 #: The maximum number of concurrent fetches.
@@ -86,8 +87,9 @@ class ImagePeers:
             raise FetchFailed(f"{what}: it took more than {FETCH_TIMEOUT_S:g} s; try again") from None
         except grpc.aio.AioRpcError as error:
             refusal = from_status(error.code(), error.details() or "")
-            reason = str(refusal).removeprefix(f"cannot fetch the image {reference}: ").replace("\n", ": ")
-            raise FetchFailed(f"{what}: {reason}") from error
+            # The manager also says what failed, which need not be said twice. An error of gRPC has only that part.
+            explained = ExplainedError(what, refusal.why or refusal.what, refusal.advice)
+            raise FetchFailed(str(explained).replace("\n", ": ")) from error
         except (RelayFailed, DiskFull, OSError) as error:
             raise FetchFailed(f"{what}: {error}") from error
         finally:
@@ -118,11 +120,13 @@ class ImagePeers:
                             source = part.source
                             transfer.peer = source.hostname
                         received += len(part.data)
-                        transfer.done_bytes, transfer.total_bytes = received, max(received, source.estimated_bytes)
+                        transfer.done_bytes = received
+                        transfer.total_bytes = max(received, source.estimated_bytes)
                         await asyncio.to_thread(append_to_archive, file.file, part.data)
                 finally:
                     call.cancel()
-                transfer.phase, transfer.total_bytes = calls.ImageTransfer.PHASE_UNPACKING, received
+                transfer.phase = calls.ImageTransfer.PHASE_UNPACKING
+                transfer.total_bytes = received
                 # A service can pair any name with any ID, so the name needs the manager's confirmation.
                 name = reference if source.tagged_at_unix_ms or "@" in image_id else ""
                 work = Accept(image_id, name, source.tagged_at_unix_ms)

@@ -98,7 +98,7 @@ class ImageWorkers:
         async with self._starting:
             control = self._control
             if control is not None:
-                with contextlib.suppress(OSError):
+                with contextlib.suppress(OSError):  # The fork server has died, and is replaced below.
                     socket.send_fds(control, [message], [connection.fileno()])
                     self._reset_idle_timer()
                     return

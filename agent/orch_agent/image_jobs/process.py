@@ -74,18 +74,21 @@ def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
     """Handles SIGTERM by raising SystemExit, so that cleanup code runs."""
     # A second signal must not interrupt the cleanup.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    sys.exit(143)
+    sys.exit(128 + signal.SIGTERM)
 
 
 def terminate() -> None:
     """Terminates this process from any thread: gracefully at first, and forcibly after a timeout."""
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(CLEANUP_TIMEOUT_S)
-    os._exit(137)
+    os._exit(128 + signal.SIGKILL)
 
 
 def _is_refusal(error: BaseException | None) -> bool:
-    return error is not None and (isinstance(error, NotPermitted) or _is_refusal(error.__cause__))
+    """Also looks at the causes, because the builder wraps an error to add the line of the Dockerfile."""
+    if error is None:
+        return False
+    return isinstance(error, NotPermitted) or _is_refusal(error.__cause__)
 
 
 def _message(error: Exception) -> str:
@@ -295,7 +298,7 @@ def _child(encoded_settings: bytes, connection: socket.socket, *, is_overloaded:
             serve_job(connection, daemon_dirs)
         status = 0
     except SystemExit:
-        status = 143
+        status = 128 + signal.SIGTERM
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:

@@ -21,5 +21,6 @@ def find_login(
     # A leader of 0.1.0 may also send a login that has been replaced. Its successor comes last, and wins.
     fitting = sorted((each for each in logins if each.spec.registry == registry), key=is_obsolete, reverse=True)
     by_owner = {each.stack_id or each.spec.annotations.name: each for each in fitting}
-    found = by_owner.get(stack_id or login_name(registry, service)) or by_owner.get(login_name(registry))
+    owner = stack_id or login_name(registry, service)
+    found = by_owner.get(owner) or by_owner.get(login_name(registry))
     return calls.RegistryLogin.FromString(found.spec.data) if found else None

@@ -36,7 +36,7 @@ def enter(daemon_dirs: Collection[str], images: Path, *scratch: Path) -> None:
     Raises:
         ImageError: the node cannot create the mount namespace.
     """
-    if os.geteuid():  # orchd is always root, at least in a user namespace
+    if os.geteuid() != 0:  # orchd is always root, at least in a user namespace
         return
     trust = ssl.get_default_verify_paths()
     interpreter = (*sys.path, f"{sys.base_prefix}/lib")

@@ -106,15 +106,19 @@ def kernel_arguments(kind: str, device: str, options: Sequence[str]) -> tuple[in
     Raises:
         OSError: the name does not resolve.
     """
-    flags, data = mounts.MS_NODEV, []
+    flags = mounts.MS_NODEV
+    data = []
     for option in options:
-        if option in _SETS or option in _CLEARS:
-            flags = (flags | _SETS.get(option, 0)) & ~_CLEARS.get(option, 0)
+        if option in _SETS:
+            flags |= _SETS[option]
+        elif option in _CLEARS:
+            flags &= ~_CLEARS[option]
         elif option not in _IGNORED:
             data.append(option)
     if kind in ("nfs", "nfs4", "cifs", "smb3"):
         explicit = [option for option in data if option.startswith(("addr=", "ip="))]
-        if host := explicit[-1].partition("=")[2] if explicit else _server_of(kind, device):
+        host = explicit[-1].partition("=")[2] if explicit else _server_of(kind, device)
+        if host:
             data = [f"addr={_resolve(host)}", *(option for option in data if option not in explicit)]
     return flags, ",".join(data)
 
@@ -130,7 +134,10 @@ def _resolve(host: str) -> str:
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise OSError(f"the server name {host!r} does not resolve on this node") from error
-    return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
+    addresses = [address for *_, address in found]
+    ipv4_addresses = [address for family, *_, address in found if family == socket.AF_INET]
+    address, *_ = (ipv4_addresses or addresses)[0]
+    return str(address)
 
 
 def _mount_image(point: str, layers: Sequence[str]) -> None:

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import hashlib
 import json
-import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -20,7 +19,7 @@ from weakref import WeakValueDictionary
 from orch_agent.errors import HelperDied, RelayFailed
 from orch_agent.helper_process import start_helper
 from orch_agent.volumes import mount_helper
-from orch_agent.volumes.store import VolumeError
+from orch_agent.volumes.store import VolumeError, mounted_paths
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_key
 from orch_model.volumes.drivers import FileSystem
@@ -115,7 +114,8 @@ class MountPoints:
         return self._locks.setdefault(key, asyncio.Lock())
 
     async def _acquire(self, task_id: str, key: str, operation: mount_helper.Operation) -> Path:
-        users, point = self._root / key / "users", self._root / key / "data"
+        users = self._root / key / "users"
+        point = self._root / key / "data"
         users.mkdir(parents=True, exist_ok=True)
         (users / task_id).touch()
         async with self._lock(key):
@@ -142,8 +142,7 @@ def _users(directory: Path) -> list[Path]:
 
 def _mount_count(point: Path) -> int:
     """Counts the mounts at a path without stat(2), which would wait for the file server."""
-    escaped = re.sub(rb"[ \t\n\\]", lambda match: b"\\%03o" % match[0][0], bytes(point))
-    return sum(line.split(b" ")[4] == escaped for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1])
+    return mounted_paths().count(bytes(point))
 
 
 async def _run_helper(point: Path, operation: mount_helper.Operation, timeout_s: float) -> None:

@@ -109,7 +109,8 @@ def _extents(descriptor: int, status: os.stat_result) -> tuple[Extent, ...]:
     while end < size:
         try:
             start = min(os.lseek(descriptor, end, os.SEEK_DATA), size)
-            hole, end = start - end, min(os.lseek(descriptor, start, os.SEEK_HOLE), size)
+            hole = start - end
+            end = min(os.lseek(descriptor, start, os.SEEK_HOLE), size)
         except OSError as error:
             if error.errno != errno.ENXIO:  # the rest is a hole
                 raise
@@ -118,15 +119,20 @@ def _extents(descriptor: int, status: os.stat_result) -> tuple[Extent, ...]:
             start = extents.pop().offset
         extents.append(Extent(start, end - start))
         if len(extents) > _MAX_EXTENTS:
-            extents, end, smallest_hole = [], 0, max(4 * smallest_hole, 16 * 1024)
+            # Start again, and store larger holes as data.
+            extents = []
+            end = 0
+            smallest_hole = max(4 * smallest_hole, 16 * 1024)
     return tuple(extents)
 
 
 def measure(directory: str) -> int:
     """Returns roughly how many bytes the files take in an archive or on another disk."""
-    total_bytes, waiting = 0, [os.scandir(directory)]
+    total_bytes = 0
+    waiting = [os.scandir(directory)]
     while waiting:
-        if (child := next(waiting[-1], None)) is None:
+        child = next(waiting[-1], None)
+        if child is None:
             waiting.pop()
             continue
         with suppress(OSError):  # removed meanwhile
@@ -134,7 +140,8 @@ def measure(directory: str) -> int:
                 waiting.append(os.scandir(child.path))
             else:
                 status = child.stat(follow_symlinks=False)
-                total_bytes += min(status.st_size, status.st_blocks * 512) // max(status.st_nlink, 1)
+                stored_bytes = min(status.st_size, status.st_blocks * 512)
+                total_bytes += stored_bytes // max(status.st_nlink, 1)  # Each hard link counts its share.
     return total_bytes
 
 
@@ -190,11 +197,12 @@ def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bo
     Raises:
         VolumeError, OSError: something cannot be read.
     """
-    total = 0
+    total = 0  # A sum of digests does not depend on their order.
     linked: dict[int, bytes] = {}
     for found in _opened_files(directory):
         entry = found.entry
-        if (content := linked.get(found.file.status.st_ino)) is not None:
+        content = linked.get(found.file.status.st_ino)
+        if content is not None:
             total += 1  # tells hard links from copies
         else:
             if from_disk and entry.extents:
@@ -210,7 +218,8 @@ def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bo
 
 def _content_checksum(found: _Found, on_data: Callable[[int], None]) -> bytes:
     """Digests the CRC of each aligned chunk that is not all zeros, so that holes need not be read."""
-    digest, end = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    end = 0
     for extent in found.entry.extents:
         start = max(end, extent.offset - extent.offset % _CHUNK_BYTES)
         for offset in range(start, extent.offset + extent.size, _CHUNK_BYTES):

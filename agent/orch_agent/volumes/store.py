@@ -28,15 +28,18 @@ from orch_support.state_files import remove_file, sync_directory, write_file
 log = loggers.get("volumes")
 _DATA = "_data"
 _METADATA_FILE = "volume.json"
+#: Exists while files are copied from an image, so that an interrupted copy can be undone.
 _POPULATING = "populating"
 #: Exists once a task has mounted the volume empty. That task may write to it during a later copy from an image.
 _MOUNTED_EMPTY = "mounted-empty"
+#: Holds the number that `supersede` has noted.
 _SUPERSEDED = "superseded"
 #: Exists while the copy is diverged or left behind, and from a join until the leader has seen it.
 _KEPT = "kept"
 #: Has an empty file for each volume that was removed without a manager.
 _REMOVED = ".removed"
 _REMOVALS_KEPT = 1000
+_OCTAL_ESCAPE = re.compile(rb"\\([0-7]{3})")
 
 
 class VolumeError(Exception):
@@ -232,7 +235,7 @@ class VolumeStore:
             VolumeInUse: a task has mounted it, it must be kept, or a file system is mounted in it.
         """
         directory = self._directory(name)
-        trash = self._root / f".staging-{secrets.token_hex(8)}"
+        trash = self._new_staging_path()
         # `ensure` takes the same lock, so a task that this check misses gets a new volume.
         with files.locked(self._root / ".lock"):
             labels = self._read(name, directory).labels
@@ -262,7 +265,8 @@ class VolumeStore:
     def stage(self, name: str) -> Path:
         """Returns an empty directory for a volume's next data, with its present owner and mode. `discard` it later."""
         _refuse_mounts(self._directory(name))  # before the transfer, which may be long
-        present, data = self._directory(name) / _DATA, self._root / f".staging-{secrets.token_hex(8)}" / _DATA
+        present = self._directory(name) / _DATA
+        data = self._new_staging_path() / _DATA
         data.mkdir(parents=True)
         data.parent.chmod(0o700)
         data.chmod(0o755)
@@ -297,7 +301,10 @@ class VolumeStore:
             exists = directory.exists()
             kept = self._read(name, directory).labels if exists else {}
             _write_metadata(staged.parent, labels or kept, durable=True)
-            (files.exchange if exists else os.rename)(staged.parent, directory)
+            if exists:
+                files.exchange(staged.parent, directory)
+            else:
+                staged.parent.rename(directory)
             (self._root / _REMOVED / name).unlink(missing_ok=True)
             if not exists:
                 self.on_event("create", name, labels)
@@ -305,14 +312,18 @@ class VolumeStore:
 
     def discard(self, staged: Path) -> None:
         """Removes what `stage` created or `commit` replaced."""
-        trash = self._root / f".staging-{secrets.token_hex(8)}"
+        trash = self._new_staging_path()
         # A commit that is still under way must not install a directory that is being emptied.
         with files.locked(self._root / ".lock"), contextlib.suppress(FileNotFoundError):
             staged.parent.rename(trash)
         files.remove_tree(trash)
 
+    def _new_staging_path(self) -> Path:
+        """Returns a path for data that is not, or no longer, a volume's. The next start removes what is left there."""
+        return self._root / f".staging-{secrets.token_hex(8)}"
+
     def _create(self, directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:
-        stage = self._root / f".staging-{secrets.token_hex(8)}"
+        stage = self._new_staging_path()
         data = stage / _DATA
         data.mkdir(parents=True)
         stage.chmod(0o700)
@@ -366,7 +377,8 @@ def _is_empty(directory: Path) -> bool:
 
 
 def _undo_interrupted_copy(directory: Path) -> None:
-    if not (marker := directory / _POPULATING).exists():
+    marker = directory / _POPULATING
+    if not marker.exists():
         return
     if (directory / _MOUNTED_EMPTY).exists():
         report_damage(directory / _DATA, "an interrupted copy from an image stays, as a task may have added to it")
@@ -377,11 +389,19 @@ def _undo_interrupted_copy(directory: Path) -> None:
     remove_file(marker)
 
 
+def mounted_paths() -> list[bytes]:
+    """Returns the mount point of each of the node's mounts."""
+    paths = []
+    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
+        escaped = line.split(b" ")[4]  # The kernel writes white space and backslashes in octal.
+        paths.append(_OCTAL_ESCAPE.sub(lambda escape: bytes([int(escape[1], 8)]), escaped))
+    return paths
+
+
 def _refuse_mounts(directory: Path) -> None:
     """Raises `VolumeInUse` if deleting a directory would also empty a file system that somebody has mounted in it."""
     inside = os.fsencode(directory.parent.resolve() / directory.name) + b"/"
-    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
-        point = re.sub(rb"\\([0-7]{3})", lambda escape: bytes([int(escape[1], 8)]), line.split(b" ")[4])
+    for point in mounted_paths():
         if (point + b"/").startswith(inside):
             where = point.decode(errors="replace")
             raise VolumeInUse(f"a file system is mounted at {where}, and would lose its files; unmount it first")

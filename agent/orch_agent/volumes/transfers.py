@@ -19,6 +19,7 @@ from orch_agent.volumes import archive_helper
 from orch_agent.volumes.archive_helper import Pack, Proceed, Progress, Report, Unpack
 from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace, require_space
+from orch_images.tar.writer import END_OF_ARCHIVE
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_support.cancellation import TaskGroup
@@ -75,7 +76,8 @@ class _Inputs:
 
     async def next(self, *kinds: str) -> calls.RelayInput:
         """Returns the next frame, or raises RelayFailed if it is not of one of the kinds."""
-        if (frame := await self._frames.get()).WhichOneof("input") not in kinds:
+        frame = await self._frames.get()
+        if frame.WhichOneof("input") not in kinds:
             raise RelayFailed("CANCELLED", "the transfer was interrupted")
         return frame
 
@@ -106,7 +108,8 @@ class VolumeTransfers:
         """Serves a call, and sends its result or error. After an error, no volume has changed."""
         advice = "try again when one has ended, or ask an admin, who can move more volumes together"
         refusal = RelayFailed("RESOURCE_EXHAUSTED", f"it has too many volume transfers; {advice}")
-        inputs, last = _Inputs(client), calls.RelayOutput(result=calls.RelayResult())
+        inputs = _Inputs(client)
+        last = calls.RelayOutput(result=calls.RelayResult())
         try:
             try:
                 with self._slots.hold(call.client, refusal):
@@ -129,7 +132,9 @@ class VolumeTransfers:
         async def require_intact() -> None:
             if await asyncio.to_thread(_identity, volume) != identity:
                 raise VolumeError("the volume was removed or replaced while it was read; try again")
-            if call.exact and (users := self._users(call.name)):
+            # A move would lose what a task writes from now on. An export may run beside tasks.
+            users = self._users(call.name) if call.exact else ()
+            if users:
                 raise VolumeInUse(f"{', '.join(users)} has not stopped; try again")
 
         async with _start(Pack, Path(volume.path), exact=call.exact) as helper:
@@ -145,10 +150,13 @@ class VolumeTransfers:
                 # The last chunk waits for the checks, so that a failed archive lacks its end marker.
                 held = b""
                 while data := await helper.output.read(defaults.RELAY_CHUNK_BYTES - len(held)):
-                    ready, held = (both := held + data)[:-1024], both[-1024:]
+                    unsent = held + data
+                    ready = unsent[: -len(END_OF_ARCHIVE)]
+                    held = unsent[-len(END_OF_ARCHIVE) :]
                     await client.send(calls.RelayOutput(data=ready))
             await require_intact()
-            if isinstance(packed := packing.result(), RelayFailed):
+            packed = packing.result()
+            if isinstance(packed, RelayFailed):
                 raise packed
             await client.send(calls.RelayOutput(data=held))
             await client.send(calls.RelayOutput(volume=packed))
@@ -166,8 +174,9 @@ class VolumeTransfers:
             """Runs under the store's lock, so that the write of a former leader cannot land on top of a later one."""
             if staged not in self._writes:
                 raise VolumeError("another import or move has replaced the volume meanwhile; try again")
-            for other in [path for path, volume in list(self._writes.items()) if volume == name]:
-                self._writes.pop(other, None)
+            for other, volume in list(self._writes.items()):
+                if volume == name:
+                    self._writes.pop(other, None)
             return self._users(name)
 
         try:
@@ -190,7 +199,10 @@ class VolumeTransfers:
 async def _feed(inputs: _Inputs, pipe: asyncio.StreamWriter) -> None:
     """Passes the archive to the helper, and returns when the caller proceeds."""
     with suppress(BrokenPipeError, ConnectionResetError):  # the helper reports why
-        while not (frame := await inputs.next("data", "end_of_data")).end_of_data:
+        while True:
+            frame = await inputs.next("data", "end_of_data")
+            if frame.end_of_data:
+                break
             pipe.write(frame.data)
             await pipe.drain()
         pipe.close()
@@ -214,6 +226,7 @@ def _code(error: Exception) -> str:
 
 
 def _identity(volume: Volume) -> int:
+    """Returns a number that changes when a volume is removed or replaced."""
     try:
         return Path(volume.path).stat().st_ino
     except FileNotFoundError:

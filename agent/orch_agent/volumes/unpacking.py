@@ -45,6 +45,9 @@ _ACL_TAGS: Final = {
     ("user", False): 0x01, ("user", True): 0x02, ("group", False): 0x04, ("group", True): 0x08,
     ("mask", False): 0x10, ("other", False): 0x20,
 }  # fmt: skip
+_ACL_BITS: Final = {"r": 4, "w": 2, "x": 1}
+_ACL_NO_ID: Final = 2**32 - 1
+_ACL_VERSION: Final = 2
 _NODE_TYPES: Final = {
     TarEntryKind.FIFO: stat.S_IFIFO,
     TarEntryKind.CHARACTER_DEVICE: stat.S_IFCHR,
@@ -129,11 +132,14 @@ class _Unpacker:
             self._enter(parts)
             self._open[-1] = parts, entry
             return
-        if not parts or (is_device(entry) and not self._exact):
-            raise _refused(entry.name, "it is a device node" if parts else "the top must be a directory")
+        if not parts:
+            raise _refused(entry.name, "the top must be a directory")
+        if is_device(entry) and not self._exact:
+            raise _refused(entry.name, "it is a device node")
         if entry.kind is TarEntryKind.HARD_LINK and _split(entry.target) == parts:
             return  # GNU tar writes this for a file that is listed twice
-        parent, name = self._enter(parts[:-1]), parts[-1]
+        parent = self._enter(parts[:-1])
+        name = parts[-1]
         try:
             self._create(entry, parent, name)
         except FileExistsError:  # as in tar, the later entry wins
@@ -143,19 +149,24 @@ class _Unpacker:
 
     def _enter(self, parts: _Parts) -> int:
         """Makes a directory the current one, creating it if necessary, and returns its descriptor."""
-        while self._open and self._open[-1][0] != parts[: len(self._open) - 1]:
+        while self._open and not self._current_contains(parts):
             self._leave()
         for depth in range(len(self._open), len(parts) + 1):
             self._count(_ENTRY_BYTES)
             descriptor = self._root.directory(parts[:depth], create=True)
             # The archive may have been here before, or may not list this directory.
-            status, xattrs = os.fstat(descriptor), {}
+            status = os.fstat(descriptor)
+            xattrs = {}
             with suppress(OSError):
                 xattrs[_DEFAULT_ACL] = os.getxattr(descriptor, _DEFAULT_ACL)
                 os.removexattr(descriptor, _DEFAULT_ACL)
             present = TarEntry("", TarEntryKind.DIRECTORY, stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid)
             self._open.append((parts[:depth], replace(present, mtime_ns=status.st_mtime_ns, xattrs=xattrs)))
         return self._root.directory(parts, create=False)
+
+    def _current_contains(self, parts: _Parts) -> bool:
+        current, _ = self._open[-1]
+        return parts[: len(current)] == current
 
     def _leave(self) -> None:
         parts, entry = self._open[-1]
@@ -195,7 +206,7 @@ class _Unpacker:
                 self._on_data(len(data))
                 if self._count(max(len(data), _ENTRY_BYTES)):
                     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # shortens the final sync
-            if end < entry.size:
+            if end < entry.size:  # a sparse file that ends in a hole
                 os.ftruncate(descriptor, entry.size)
             self._set_metadata(descriptor, entry)
         finally:
@@ -219,22 +230,30 @@ def _attributes(entry: TarEntry) -> Mapping[str, bytes]:
     """Returns an entry's extended attributes, including the ACLs that ``tar --acls`` writes as text."""
     found = {unquote(name): value for name, value in entry.xattrs.items()}
     for kind, text in entry.acls.items():
-        if text.strip() and (name := f"system.posix_acl_{kind}") not in found:
+        name = f"system.posix_acl_{kind}"
+        if text.strip() and name not in found:
             found[name] = _encode_acl(entry, text.decode(errors="replace"))
     return found
 
 
 def _encode_acl(entry: TarEntry, text: str) -> bytes:
-    rules = []
     try:
-        for line in text.replace(",", "\n").splitlines():
-            kind, who, access, *number = line.partition("#")[0].strip().split(":")
-            bits = sum(bit for letter, bit in zip("rwx", (4, 2, 1), strict=True) if letter in access)
-            rules.append((_ACL_TAGS[kind, bool(who)], int(number[0] if number else who) if who else 2**32 - 1, bits))
-        return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", tag, bits, who) for tag, who, bits in sorted(rules))
+        rules = sorted(_parse_acl_rule(line) for line in text.replace(",", "\n").splitlines())
+        body = b"".join(struct.pack("<HHI", tag, bits, owner) for tag, owner, bits in rules)
+        return struct.pack("<I", _ACL_VERSION) + body
     except (ValueError, KeyError, struct.error):
         why = f"cannot unpack {entry.name[:200]!r}: its ACL has names instead of IDs, or is malformed"
         raise ArchiveRefused(f"{why}; create the archive with tar --xattrs and without --acls") from None
+
+
+def _parse_acl_rule(line: str) -> tuple[int, int, int]:
+    """Returns the tag, the ID and the permission bits of ``user:1000:rw-``, or of ``user:name:rw-:1000``."""
+    kind, who, access, *number = line.partition("#")[0].strip().split(":")
+    bits = sum(bit for letter, bit in _ACL_BITS.items() if letter in access)
+    owner = _ACL_NO_ID
+    if who:
+        owner = int(number[0] if number else who)
+    return _ACL_TAGS[kind, bool(who)], owner, bits
 
 
 def _split(name: str) -> _Parts:

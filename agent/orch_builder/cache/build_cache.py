@@ -13,7 +13,7 @@ from orch_images.step_cache import STEP_BYTES_MAX
 from orch_images.store import ImageStore
 
 #: A size limit that even empty directories exceed.
-_NONE = -1
+_KEEP_NOTHING = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class BuildCache:
     def clear(self) -> int:
         """Removes every entry that is not in use and returns the bytes freed."""
         self._images.steps.clear()
-        return self._images.collect_garbage() + self._mounts.trim(_NONE) + self._contexts.prune(_NONE)
+        return self._images.collect_garbage() + self._mounts.trim(_KEEP_NOTHING) + self._contexts.prune(_KEEP_NOTHING)
 
     def _trim_steps(self, bytes_max: int) -> int:
         sizes = self._images.step_layers()

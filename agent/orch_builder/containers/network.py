@@ -26,7 +26,9 @@ from orch_network.protocol import Network, Task, TaskAddress
 
 _Result = TypeVar("_Result")
 #: From the benchmarking range (RFC 2544). All builds can share this subnet, because each router uses NAT.
-_SUBNET, _GATEWAY, _ADDRESS = "198.19.255.248/29", "198.19.255.249", "198.19.255.250"
+_SUBNET = "198.19.255.248/29"
+_GATEWAY = "198.19.255.249"
+_ADDRESS = "198.19.255.250"
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
 

@@ -82,7 +82,8 @@ class RuntimeStepRunner:
         """
         deadline = time.monotonic() + self._timeout_s
         container_id = step_containers.new_id()
-        (read_fd, write_fd), (error_read_fd, error_fd) = os.pipe2(os.O_CLOEXEC), os.pipe2(os.O_CLOEXEC)
+        read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        error_read_fd, error_fd = os.pipe2(os.O_CLOEXEC)
         outputs = {read_fd: output, error_read_fd: partial(output, is_error=True)}
         try:
             with self._connect() as client, open(os.devnull, "rb") as null:  # noqa: PTH123
@@ -97,7 +98,7 @@ class RuntimeStepRunner:
                     _PIPES.close(write_fd, error_fd)
             limit = LayerLimit(command.upper_dir, started.pid, self._layer_bytes)
             is_drained = self._follow(outputs, deadline, command.stop, limit)
-            exit_state = is_drained and self._wait_for_exit(container_id, deadline, limit)
+            exit_state = self._wait_for_exit(container_id, deadline, limit) if is_drained else None
             if command.stop is not None and command.stop.is_set():
                 raise BuildError("the command was cancelled because another build step failed")
             if not exit_state:
@@ -134,10 +135,7 @@ class RuntimeStepRunner:
             for ready, _ in readable.poll(min(left_s, _STOP_POLL_S) * 1000):
                 descriptor, channel = pipes[ready]
                 data = pipe_server.response(channel)
-                *lines, rest = (pending.pop(descriptor) + data).split(b"\n")
-                while len(rest) > (LINE_BYTES_MAX if data else 0):
-                    lines.append(rest[:LINE_BYTES_MAX])
-                    rest = rest[LINE_BYTES_MAX:]
+                lines, rest = _split_lines(pending.pop(descriptor) + data, has_ended=not data)
                 for line in lines:
                     # Progress bars redraw their line. Keep only the final state.
                     outputs[descriptor](line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2])
@@ -174,6 +172,16 @@ class RuntimeStepRunner:
         # If the runtime is unavailable, the agent removes the abandoned container later.
         with contextlib.suppress(RuntimeFailure, KernelError), self._connect() as client:
             client.delete(container_id, force=True)
+
+
+def _split_lines(output: bytes, *, has_ended: bool) -> tuple[list[bytes], bytes]:
+    """Returns the lines that can be shown, and the start of a line that has to wait for more output."""
+    *lines, rest = output.split(b"\n")
+    waiting_bytes_max = 0 if has_ended else LINE_BYTES_MAX
+    while len(rest) > waiting_bytes_max:
+        lines.append(rest[:LINE_BYTES_MAX])
+        rest = rest[LINE_BYTES_MAX:]
+    return lines, rest
 
 
 def _check_space(limit: LayerLimit) -> None:
@@ -271,6 +279,7 @@ def _remove_mount_targets(command: StepCommand) -> None:
         if created is None or created.path != path:  # the command may have replaced a parent with a link
             continue
         status = created.status
+        is_empty_file = stat.S_ISREG(status.st_mode) and status.st_size == 0
         # A directory that is not empty stays, because the command wrote to it.
         with contextlib.suppress(OSError, ArchiveRefused), created.layer() as root:
             parent, name = root.parent(path)
@@ -278,7 +287,7 @@ def _remove_mount_targets(command: StepCommand) -> None:
                 # A directory that matches its lower copy was only copied up to hold a mount point.
                 if known is None or _same_owner_and_mode(status, known.status):
                     os.rmdir(name, dir_fd=parent)
-            elif known is None and stat.S_ISREG(status.st_mode) and status.st_size == 0:
+            elif known is None and is_empty_file:
                 os.unlink(name, dir_fd=parent)
 
 

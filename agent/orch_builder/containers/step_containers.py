@@ -35,4 +35,5 @@ def _started_at(pid: int) -> str:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return ""
-    return "" if fields[0] in _EXITED_STATES else fields[19]
+    state, start_ticks = fields[0], fields[19]
+    return "" if state in _EXITED_STATES else start_ticks

@@ -1,7 +1,8 @@
 """Applies the `--change` instructions of `orch image import` to an image configuration."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import replace
+from functools import partial
 
 from orch_builder.dockerfile import metadata
 from orch_builder.dockerfile.parser import parse_changes
@@ -19,12 +20,8 @@ def apply_changes(config: ImageConfig, lines: Collection[str]) -> ImageConfig:
         DockerfileError: a line is malformed, or its instruction would change files.
     """
     for instruction in parse_changes(tuple(lines)):
-        number = instruction.line
-
-        def fail(message: str, number: int = number) -> DockerfileError:
-            return DockerfileError(message, file=_FILE, line=number)
-
-        variables = _variables(config)
+        fail = partial(DockerfileError, file=_FILE, line=instruction.line)
+        variables = metadata.environment_of(config)
         if instruction.keyword == "WORKDIR":
             try:
                 path = expand(instruction.args[0], variables)
@@ -39,7 +36,3 @@ def apply_changes(config: ImageConfig, lines: Collection[str]) -> ImageConfig:
             allowed = ", ".join(sorted({*metadata.KEYWORDS, "WORKDIR"}))
             raise fail(f"{instruction.keyword} cannot be used here, as it would change files; use one of {allowed}")
     return config
-
-
-def _variables(config: ImageConfig) -> Mapping[str, str]:
-    return dict(item.partition("=")[::2] for item in config.env)

@@ -61,7 +61,8 @@ def _escape_directive(raw: list[str], file: str) -> str:
         match = _DIRECTIVE.match(line.strip())
         if not match or match.group(1).lower() not in ("syntax", "escape", "check"):
             break
-        name, value = match.group(1).lower(), match.group(2)
+        name = match.group(1).lower()
+        value = match.group(2)
         if name in seen:
             raise DockerfileError(f"the directive {name} occurs twice; keep one", file=file, line=number)
         seen.add(name)
@@ -70,6 +71,10 @@ def _escape_directive(raw: list[str], file: str) -> str:
                 raise DockerfileError(f"escape must be \\ or `, not {value!r}", file=file, line=number)
             return value
     return "\\"
+
+
+def _is_blank_or_comment(line: str) -> bool:
+    return not line.strip() or line.lstrip().startswith("#")
 
 
 class _Lines:
@@ -85,7 +90,7 @@ class _Lines:
             number = self._next + 1
             first = self._raw[self._next]
             self._next += 1
-            if not first.strip() or first.lstrip().startswith("#"):
+            if _is_blank_or_comment(first):
                 continue
             text = self._joined(first.lstrip())
             if text.strip():
@@ -98,9 +103,7 @@ class _Lines:
         while match := self._continued.search(line):
             parts.append(line[: match.start()])
             # Comments and blank lines within a continued instruction are skipped.
-            while self._next < len(self._raw) and (
-                not self._raw[self._next].strip() or self._raw[self._next].lstrip().startswith("#")
-            ):
+            while self._next < len(self._raw) and _is_blank_or_comment(self._raw[self._next]):
                 self._next += 1
             if self._next == len(self._raw):
                 return "".join(parts)
@@ -109,8 +112,10 @@ class _Lines:
         return "".join((*parts, line))
 
     def _heredocs(self, text: str, number: int) -> tuple[Heredoc, ...]:
-        words = [word.upper() for word in text.split(None, 2)[:2]]
-        if words[words[0] == "ONBUILD" and len(words) > 1] not in _WITH_HEREDOCS:
+        keyword, *rest = text.split(None, 2)
+        if keyword.upper() == "ONBUILD" and rest:  # The heredocs belong to the instruction that it defers.
+            keyword = rest[0]
+        if keyword.upper() not in _WITH_HEREDOCS:
             return ()
         return tuple(self._body(match, number) for match in _HEREDOC.finditer(text))
 

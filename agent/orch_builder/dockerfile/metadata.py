@@ -36,8 +36,9 @@ def apply(
     """
 
     def word(text: str) -> str:
+        expander = expand_text if instruction.json_form else expand  # The JSON form has already lost its quotes.
         try:
-            return (expand_text if instruction.json_form else expand)(text, variables, escape=escape)
+            return expander(text, variables, escape=escape)
         except ExpansionError as error:
             raise fail(f"{instruction.keyword}: {error}") from error
 
@@ -57,9 +58,15 @@ def check(instruction: Instruction, *, escape: str, fail: Fail) -> None:
 _Word = Callable[[str], str]
 
 
+def environment_of(config: ImageConfig) -> dict[str, str]:
+    """Returns the variables of a configuration by name."""
+    parts = (item.partition("=") for item in config.env)
+    return {name: value for name, _, value in parts}
+
+
 def with_env(config: ImageConfig, pairs: Mapping[str, str]) -> ImageConfig:
     """Returns the configuration with variables set. Existing variables keep their position."""
-    env = dict(item.partition("=")[::2] for item in config.env)
+    env = environment_of(config)
     env.update(pairs)
     return replace(config, env=tuple(f"{key}={value}" for key, value in env.items()))
 
@@ -78,7 +85,8 @@ def _pairs(instruction: Instruction, word: _Word, fail: Fail, used: int) -> dict
     """Expands the pairs of an ENV or LABEL. The `used` characters already in the image count towards the limit."""
     pairs: dict[str, str] = {}
     for key, value in zip(instruction.args[::2], instruction.args[1::2], strict=True):
-        name, text = word(key), word(value)
+        name = word(key)
+        text = word(value)
         pairs[name] = text
         used += len(name) + len(text)
         if used > SETTINGS_CHARACTERS_MAX:

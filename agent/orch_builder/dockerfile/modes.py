@@ -30,15 +30,19 @@ class ModeChange:
             bits = self._bits(what, result, is_directory=stat.S_ISDIR(mode)) & mask
             if operator == "=":
                 # A directory keeps its set-ID bits unless they are named (GNU chmod).
-                result = result & ~(mask & 0o1777 if stat.S_ISDIR(mode) else mask) | bits
+                cleared = mask & 0o1777 if stat.S_ISDIR(mode) else mask
+                result = (result & ~cleared) | bits
+            elif operator == "+":
+                result |= bits
             else:
-                result = result | bits if operator == "+" else result & ~bits
+                result &= ~bits
         return result
 
     @staticmethod
     def _bits(what: str, mode: int, *, is_directory: bool) -> int:
-        if what in _SHIFTS:
-            return (mode >> _SHIFTS[what] & 0o7) * 0o111
+        if what in _SHIFTS:  # As in g=u, the permissions of one class are copied to others.
+            permissions = (mode >> _SHIFTS[what]) & 0o7
+            return permissions * 0o111
         bits = 0
         for letter in what:
             if letter != "X":

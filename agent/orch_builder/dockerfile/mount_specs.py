@@ -82,14 +82,13 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
     if unknown:
         raise fail(f"--mount=type={kind} has no option {unknown[0]}; it takes {', '.join(sorted(_KEYS[kind]))}")
     target = options.get("target", "")
-    identity = options.get("id") or options.get("source", "") if kind == "secret" else options.get("id", "")
+    identity = _identity(kind, options)
     env = options.get("env", "")
     if kind in ("secret", "ssh"):
-        identity = identity or posixpath.basename(target) or ("default" if kind == "ssh" else "")
         if not identity:
             raise fail("--mount=type=secret needs id= or target=")
-        location = f"/run/ssh-agents/{identity}" if kind == "ssh" else f"/run/secrets/{identity}"
-        target = target or ("" if env else location)
+        if not target and not env:  # A secret that goes into a variable needs no file.
+            target = f"/run/ssh-agents/{identity}" if kind == "ssh" else f"/run/secrets/{identity}"
     elif not target:
         raise fail(f"--mount=type={kind} needs target=")
     if target:
@@ -102,7 +101,7 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
         source=options.get("source", "/") or "/",
         origin=options.get("from", ""),
         id=identity or target,
-        sharing=_one_of(options.get("sharing", "shared"), "sharing", fail),
+        sharing=_sharing(options.get("sharing", "shared"), fail),
         read_only=_read_only(kind, options, fail),
         required=_boolean(options.get("required", "false"), "required", fail),
         mode=_octal(options["mode"], fail) if "mode" in options else None,
@@ -111,6 +110,18 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
         size_bytes=_size(options["size"], fail) if "size" in options else None,
         env=env,
     )
+
+
+def _identity(kind: str, options: dict[str, str]) -> str:
+    """Returns the option `id`, or what stands in for it in a mount of a secret or an agent."""
+    if options.get("id"):
+        return options["id"]
+    file_name = posixpath.basename(options.get("target", ""))
+    if kind == "secret":
+        return options.get("source") or file_name
+    if kind == "ssh":
+        return file_name or "default"
+    return ""
 
 
 def _options(text: str, fail: Fail) -> dict[str, str]:
@@ -161,7 +172,8 @@ def _octal(text: str, fail: Fail) -> int:
 
 
 def _number(text: str, name: str, fail: Fail) -> int:
-    if not text.isdecimal() or not text.isascii() or len(text) > 10 or int(text) >= 1 << 32:
+    is_short_number = text.isdecimal() and text.isascii() and len(text) <= 10
+    if not is_short_number or int(text) >= 1 << 32:
         raise fail(f"--mount: {name}={text} is not a number below 2^32")
     return int(text)
 
@@ -173,7 +185,7 @@ def _size(text: str, fail: Fail) -> int:
         raise fail(f"--mount: size={text} is not a size such as 64m") from None
 
 
-def _one_of(text: str, name: str, fail: Fail) -> str:
+def _sharing(text: str, fail: Fail) -> str:
     if text not in _SHARING:
-        raise fail(f"--mount: {name}={text} is unknown; choose one of {', '.join(_SHARING)}")
+        raise fail(f"--mount: sharing={text} is unknown; choose one of {', '.join(_SHARING)}")
     return text

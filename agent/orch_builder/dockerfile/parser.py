@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from orch_builder.dockerfile.lexer import Heredoc, LogicalLine, lex
 from orch_builder.errors import DockerfileError
@@ -35,7 +36,6 @@ _SPLIT_AT_WHITESPACE = frozenset({"EXPOSE", "VOLUME", "COPY", "ADD", "FROM"})
 _WORDS = ("EXPOSE", "VOLUME", "ARG", "COPY", "ADD", "FROM")
 INSTRUCTIONS = frozenset({*_SINGLE, *_COMMANDS, *_PAIRS, *_WORDS, "HEALTHCHECK", "ONBUILD"})
 _FLAG = re.compile(r"--([a-z-]+)(?:=(.*))?\Z", re.DOTALL)
-_JSON_ONLY_SHELL = "SHELL"
 _WHOLE_LINE = frozenset({*_COMMANDS, *_SINGLE, "HEALTHCHECK", "ONBUILD"})
 _NEVER_JSON = frozenset({*_SINGLE, *_PAIRS, "FROM", "ARG", "EXPOSE", "HEALTHCHECK", "ONBUILD"})
 
@@ -99,11 +99,12 @@ def parse_triggers(lines: tuple[str, ...], *, image: str) -> tuple[Instruction, 
         DockerfileError: a trigger is invalid. The image and the trigger's number serve as the file and line.
     """
     file = f"ONBUILD of {image}"
-    return tuple(
-        _Parser(logical, "\\", file).instruction()
-        for number, text in enumerate(lines, start=1)
-        for logical in (replace(line, number=number) for line in lex(text, file=file).lines)
-    )
+    triggers: list[Instruction] = []
+    for number, text in enumerate(lines, start=1):
+        for line in lex(text, file=file).lines:
+            numbered = replace(line, number=number)
+            triggers.append(_Parser(numbered, "\\", file).instruction())
+    return tuple(triggers)
 
 
 def parse_changes(lines: tuple[str, ...]) -> tuple[Instruction, ...]:
@@ -117,25 +118,20 @@ def parse_changes(lines: tuple[str, ...]) -> tuple[Instruction, ...]:
 
 def json_list(text: str) -> tuple[str, ...] | None:
     """Parses a JSON list of strings. Returns None for anything else, which Docker treats as the shell form."""
-    if not text.startswith("["):
-        return None
-    try:
-        values = json.loads(text)
-    except (ValueError, RecursionError):
-        return None
-    if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
+    values = _any_json_list(text)
+    if values is None or not all(isinstance(value, str) for value in values):
         return None
     return tuple(values)
 
 
-def _is_json_list(text: str) -> bool:
-    """Returns whether the text is a JSON list, whatever its items are."""
+def _any_json_list(text: str) -> list[Any] | None:
+    """Parses a JSON list, whatever its items are. Returns None for anything else."""
     if not text.startswith("["):
-        return False
+        return None
     try:
-        return isinstance(json.loads(text), list)
+        return list(json.loads(text))
     except (ValueError, RecursionError):
-        return False
+        return None
 
 
 class _Parser:
@@ -143,16 +139,16 @@ class _Parser:
         self._line = line
         self._escape = escape
         self._file = file
-        word, _, rest = line.text.replace("\t", " ").partition(" ")
+        word, _, _ = line.text.replace("\t", " ").partition(" ")
         self._keyword = word.upper()
-        self._rest = line.text[len(word) :].strip() if rest or word != line.text else ""
+        self._rest = line.text[len(word) :].strip()
 
     def instruction(self) -> Instruction:
         keyword = self._keyword
         if keyword not in INSTRUCTIONS:
             raise self._error(_unknown(self._line.text.split(None, 1)[0], keyword))
         flags, repeated = self._take_flags()
-        if not self._rest and keyword != "ARG":
+        if not self._rest and keyword != "ARG":  # `declare_args` has its own error for an empty ARG.
             raise self._error(f"{keyword} has no argument; write one or remove the line")
         json_args = self._json() if keyword not in _NEVER_JSON else None
         args = json_args if json_args is not None else self._args(keyword)
@@ -173,9 +169,8 @@ class _Parser:
             match = _FLAG.match(word)
             name = match.group(1) if match else word
             if not match or name not in allowed:
-                hint = (
-                    f"{self._keyword} takes {', '.join('--' + flag for flag in sorted(allowed)) or 'no options'} here"
-                )
+                options = ", ".join(f"--{flag}" for flag in sorted(allowed))
+                hint = f"{self._keyword} takes {options or 'no options'} here"
                 raise self._error(f"{self._keyword} --{name.lstrip('-')} is not supported; {hint}")
             if name in flags:
                 raise self._error(f"--{name} is given twice; keep one")
@@ -200,7 +195,7 @@ class _Parser:
 
     def _json(self) -> tuple[str, ...] | None:
         values = json_list(self._rest)
-        if values is None and _is_json_list(self._rest):
+        if values is None and _any_json_list(self._rest) is not None:
             raise self._error(f"{self._keyword}: a JSON list must contain strings only; put quotes around each item")
         return values
 
@@ -233,14 +228,16 @@ class _Parser:
         return tuple(pairs)
 
     def _check(self, keyword: str, args: tuple[str, ...], *, json_form: bool) -> None:
-        if keyword == _JSON_ONLY_SHELL and (not json_form or not args):
+        if keyword == "SHELL" and not (json_form and args):
             raise self._error('SHELL needs a JSON list: SHELL ["/bin/sh", "-c"]')
         if keyword == "RUN" and json_form and not args:
             raise self._error('RUN has an empty list; write RUN ["program", "argument"]')
         if keyword in ("COPY", "ADD") and len(args) < 2:
             raise self._error(f"{keyword} needs at least one source and a destination")
-        if keyword == "FROM" and not (len(args) == 1 or (len(args) == 3 and args[1].upper() == "AS")):
-            raise self._error("FROM takes an image, and optionally AS with a name")
+        if keyword == "FROM":
+            has_name = len(args) == 3 and args[1].upper() == "AS"
+            if len(args) != 1 and not has_name:
+                raise self._error("FROM takes an image, and optionally AS with a name")
         if keyword == "ONBUILD":
             self._check_trigger(args[0])
 
@@ -264,15 +261,19 @@ def _option(text: str) -> tuple[str, str]:
     """Splits off the first word, honouring quotes and backslashes, and returns it with the remaining text."""
     word: list[str] = []
     quote = ""
-    characters = iter(enumerate(text))
-    for location, character in characters:
-        if character == "\\":
-            _, character = next(characters, (location, ""))  # noqa: PLW2901 -- the escaped character
-        elif quote or character in "'\"":
-            if not quote or character == quote:
-                quote = "" if quote else character
-                continue
-        elif character.isspace():
-            return "".join(word), text[location:].lstrip()
-        word.append(character)
+    is_escaped = False
+    for position, character in enumerate(text):
+        if is_escaped:
+            word.append(character)
+            is_escaped = False
+        elif character == "\\":
+            is_escaped = True
+        elif character == quote:
+            quote = ""
+        elif not quote and character in "'\"":
+            quote = character
+        elif not quote and character.isspace():
+            return "".join(word), text[position:].lstrip()
+        else:
+            word.append(character)
     return "".join(word), ""

@@ -62,7 +62,9 @@ class BuildPlan:
     @staticmethod
     def _find(name: str, stages: Sequence[Stage]) -> Stage | None:
         for stage in reversed(stages):
-            if (stage.name and stage.name == name.lower()) or (is_decimal(name) and int(name) == stage.index):
+            if stage.name and stage.name == name.lower():
+                return stage
+            if is_decimal(name) and int(name) == stage.index:
                 return stage
         return None
 
@@ -206,9 +208,13 @@ def _stage(
     if not base:
         raise dockerfile.error(first.line, f"FROM {first.args[0]} expands to an empty image name; give the ARG a value")
     name = first.args[2].lower() if len(first.args) == 3 else ""
-    if name and (not name[0].isalpha() or not name.replace("-", "a").replace("_", "a").replace(".", "a").isalnum()):
+    if name and not _is_stage_name(name):
         raise dockerfile.error(first.line, f"FROM ... AS {name}: a stage name must start with a letter; rename it")
     if base.lower() in named:
         return Stage(len(earlier), name, base.lower(), first.line, first.text, rest, platform)
-    base_index = next((stage.index for stage in reversed(earlier) if stage.name == base.lower()), None)
+    base_index = max((stage.index for stage in earlier if stage.name == base.lower()), default=None)
     return Stage(len(earlier), name, base, first.line, first.text, rest, platform, base_index)
+
+
+def _is_stage_name(name: str) -> bool:
+    return name[0].isalpha() and all(character.isalnum() or character in "-_." for character in name)

@@ -24,7 +24,8 @@ from orch_model.builds.session import CONTEXT_BYTES_MAX, DOCKERFILE_BYTES_MAX, E
 from orch_model.builds.spec import decode_dockerfile
 
 _LIMITS = UnpackLimits(entries=ENTRIES_MAX, unpacked_bytes=CONTEXT_BYTES_MAX)
-_UPLOAD, _IGNORE_FILE = "upload", ".dockerignore"
+_UPLOAD = "upload"
+_IGNORE_FILE = ".dockerignore"
 
 
 class _ContextEntries(TarStream):
@@ -63,11 +64,13 @@ def open_context(directory: Path, url: str, dockerfile: str, run: RunSettings) -
     if url and not fetching.is_remote(url):
         raise BuildError("the remote context is not an HTTP or git URL; write it as https://HOST/PATH")
     archive = download(lambda: fetching.fetch(url, directory, checksum="")) if url else directory / _UPLOAD
-    (root := directory / "tree").mkdir(mode=0o755)
+    root = directory / "tree"
+    root.mkdir(mode=0o755)
     with archive.open("rb") as file:
         is_tar = file.peek(262)[257:262] == b"ustar"
         compression, content = open_decompressed(file)
-        if url and compression == "none" and not is_tar:
+        is_archive = is_tar or compression != "none"
+        if url and not is_archive:  # The URL names a Dockerfile, which then is the whole context.
             archive.rename(root / "Dockerfile")
             return _with_dockerfile(root, "")
         Extractor(str(root), _LIMITS, whiteouts=False).extract(_ContextEntries(content, _LIMITS))
@@ -78,8 +81,11 @@ def open_context(directory: Path, url: str, dockerfile: str, run: RunSettings) -
 def _with_dockerfile(root: Path, name: str) -> tuple[BuildContext, str]:
     """Reads the Dockerfile. Clients send it and .dockerignore even if they are excluded, so those are then removed."""
     tree = MergedTree((str(root),))
-    name = name or ("Dockerfile" if tree.lookup("Dockerfile") or not tree.lookup("dockerfile") else "dockerfile")
-    if (data := _read(tree, name)) is None:
+    if not name:
+        has_only_lower_case = not tree.lookup("Dockerfile") and tree.lookup("dockerfile")
+        name = "dockerfile" if has_only_lower_case else "Dockerfile"
+    data = _read(tree, name)
+    if data is None:
         raise BuildError(f"Cannot locate specified Dockerfile: {name}; add it to the build context")
     try:
         text = decode_dockerfile(data)
@@ -88,7 +94,10 @@ def _with_dockerfile(root: Path, name: str) -> tuple[BuildContext, str]:
     with contextlib.suppress(PatternError):  # the client has applied the patterns, and judged them
         rules = IgnoreRules((_read(tree, _IGNORE_FILE) or b"").decode("utf-8-sig", "replace").splitlines())
         for path in (name, _IGNORE_FILE):
-            if (node := tree.lookup(path, follow=False)) and not node.is_directory and rules.ignores(node.path[1:]):
+            node = tree.lookup(path, follow=False)
+            if node is None or node.is_directory:
+                continue
+            if rules.ignores(node.path[1:]):
                 Path(node.source).unlink()
     return BuildContext(root), text
 

@@ -35,7 +35,10 @@ CONTEXTS_MAX = 50
 CACHE_BYTES_MAX = 4 * 1024**3
 TOO_LARGE = f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore"
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
-_LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
+_LOCK = "lock"
+_INDEX = "index.json"
+_SIZE = "bytes"
+_TREE = "tree"
 _PATH_CHARACTERS_MAX = 4096
 _MODE_MAX = 0o177777
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -143,7 +146,8 @@ class BuildContextStore:
         for number, directory in enumerate(sorted(self._directories(), key=files.mtime_ns, reverse=True), start=1):
             size = _size(directory)
             total += size or 0
-            if size is not None and number <= CONTEXTS_MAX and total <= max_bytes:
+            is_within_limits = number <= CONTEXTS_MAX and total <= max_bytes
+            if size is not None and is_within_limits:
                 continue
             with contextlib.suppress(FileNotFoundError), files.try_lock(directory / _LOCK) as free:
                 if free:
@@ -202,7 +206,7 @@ class ReceivedContext:
         """
         if self._changed or needed:
             (self.directory / _INDEX).unlink(missing_ok=True)
-            if self._changed and not self._old:
+            if self._changed and not self._old:  # Without an index, nothing is known about the files that are there.
                 files.remove_tree(self._tree)
             self._tree.mkdir(exist_ok=True)
             self._tree.chmod(0o755)

@@ -17,6 +17,7 @@ import urllib.request
 from pathlib import Path
 
 from orch_builder.errors import BuildError
+from orch_images.layers.safe_path import is_plain_name
 
 FETCH_BYTES_MAX = 4 * 1024**3
 #: How long to wait for data from the server.
@@ -50,7 +51,7 @@ def is_checksum(text: str) -> bool:
 def file_name(url: str) -> str:
     """Returns the file name in a URL, or "" if it has none."""
     name = urllib.parse.unquote(posixpath.basename(urllib.parse.urlsplit(url).path))
-    return "" if name in (".", "..") or "/" in name or "\0" in name else name
+    return name if is_plain_name(name) else ""
 
 
 def fetch(url: str, directory: Path, *, checksum: str) -> Path:

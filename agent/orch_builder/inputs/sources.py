@@ -6,6 +6,7 @@ import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from posixpath import basename
 
 from orch_builder.errors import ContextError
 from orch_builder.inputs.contexts import BuildContext
@@ -84,19 +85,17 @@ class SourceTree:
             found = self._matches(parts, deep=deep) if has_wildcard(path) else self._exact(parts)
         except (PatternError, PathProblem) as error:
             raise ContextError(f"{path!r} cannot be copied from {self._label}: {error}") from error
-        if found and self._excluded:
-            excluded = self._excluded
-            found = tuple(
-                source
-                for source in found
-                if source.node.is_directory or not (excluded.ignores(source.name) or excluded.ignores(source.path))
-            )
-        elif not found and not has_wildcard(path):
+        if not found and not has_wildcard(path):
             raise ContextError(
                 f"{path!r} does not exist in {self._label}, or is excluded by .dockerignore; check the "
                 "path, which is relative to it"
             )
-        return found
+        return tuple(source for source in found if not self._is_excluded_file(source))
+
+    def _is_excluded_file(self, source: Source) -> bool:
+        if not self._excluded or source.node.is_directory:  # `below` filters the content of a directory.
+            return False
+        return self._excluded.ignores(source.name) or self._excluded.ignores(source.path)
 
     def below(self, directory: Node) -> Iterator[tuple[str, Node]]:
         """Yields each descendant of a directory with its relative path."""
@@ -108,7 +107,9 @@ class SourceTree:
             excluded = self._excluded is not None and self._excluded.ignores(relative)
             if not excluded and not stat.S_ISSOCK(node.status.st_mode):
                 yield relative, node
-            if node.is_directory and (not excluded or (self._excluded and self._excluded.has_exceptions)):
+            # A pattern with "!" can bring back a file inside an excluded directory.
+            may_have_sources = not excluded or (self._excluded and self._excluded.has_exceptions)
+            if node.is_directory and may_have_sources:
                 pending += reversed(self._tree.children(node))
 
     def _exact(self, parts: list[str]) -> tuple[Source, ...]:
@@ -117,35 +118,41 @@ class SourceTree:
             return ()
         return (Source(node, parts[-1] if parts else "", "/".join(parts)),)
 
-    def _at_any_depth(self, directory: Node) -> Iterator[Node]:
-        """Yields a directory and its descendants without following links."""
-        yield directory
-        yield from self._tree.walk(directory)
+    def _at_any_depth(self, directories: list[Node]) -> list[Node]:
+        """Returns directories and their descendants, each once, without following links."""
+        by_path = {}
+        for directory in directories:
+            for node in (directory, *self._tree.walk(directory)):
+                by_path[node.path] = node
+        return list(by_path.values())
+
+    def _matching_children(self, nodes: list[Node], pattern: str) -> list[Node]:
+        regex = component_regex(pattern)
+        children = []
+        for node in nodes:
+            if node.is_directory:
+                children += [child for child in self._tree.children(node) if regex.match(basename(child.path))]
+        return children
 
     def _matches(self, parts: list[str], *, deep: bool) -> tuple[Source, ...]:
         nodes = [self._tree.root()]
         for index, part in enumerate(parts):
+            is_last = index == len(parts) - 1
             if part == "**" and deep:
-                nodes = list(
-                    {node.path: node for directory in nodes for node in self._at_any_depth(directory)}.values()
-                )
-                if index == len(parts) - 1:
+                nodes = self._at_any_depth(nodes)
+                if is_last:
                     nodes = [node for node in nodes if not node.is_directory]
-                continue
-            regex = component_regex(part)
-            children = [
-                child
-                for node in nodes
-                if node.is_directory
-                for child in self._tree.children(node)
-                if regex.match(child.path.rpartition("/")[2])
-            ]
-            if index < len(parts) - 1:
-                followed = [self._tree.lookup(child.path) for child in children]
-                children = [child for child in followed if child and child.is_directory]
-            nodes = children
-        targets = [(self._tree.lookup(node.path), node.path) for node in nodes]
-        return tuple(Source(node, path.rpartition("/")[2], path.lstrip("/")) for node, path in targets if node)
+            else:
+                nodes = self._matching_children(nodes, part)
+                if not is_last:  # The rest of the pattern also applies behind a link to a directory.
+                    followed = [self._tree.lookup(node.path) for node in nodes]
+                    nodes = [node for node in followed if node and node.is_directory]
+        sources = []
+        for node in nodes:
+            target = self._tree.lookup(node.path)  # A link stands for its target, but keeps its own name.
+            if target:
+                sources.append(Source(target, basename(node.path), node.path.lstrip("/")))
+        return tuple(sources)
 
     def content_digest(self, node: Node) -> str:
         """Returns the digest of a file."""

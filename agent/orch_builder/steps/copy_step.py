@@ -51,7 +51,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
             reason = f"{item.keyword}: --exclude leaves nothing to copy; remove the line"
             raise job.plan.dockerfile.error(item.line, reason)
         job.log.emit_warning(f"{job.plan.dockerfile.file}:{item.line}: {item.keyword} finds nothing to copy")
-    if "checksum" in item.flags and all(git_source.is_git(word) or not fetching.is_remote(word) for word in words[:-1]):
+    if "checksum" in item.flags and not any(map(_is_download, words[:-1])):
         raise job.plan.dockerfile.error(item.line, "ADD --checksum applies only to HTTP sources; remove it")
     plan = copying.CopyPlan(
         tree,
@@ -74,10 +74,14 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
     return PreparedStep(key, write, has_client_times=origin.is_context)
 
 
+def _is_download(word: str) -> bool:
+    return not git_source.is_git(word) and fetching.is_remote(word)
+
+
 def _local(tree: SourceTree, word: str, item: Instruction) -> tuple[Source, ...]:
     """Returns the sources that match a path or pattern. With --parents, they keep their path after `/./`."""
     found = tree.find(word, deep=bool(item.flags.get("parents")))
-    unpack = item.keyword == "ADD" and item.flags.get("unpack") != ""
+    unpack = item.keyword == "ADD" and item.flags.get("unpack") != ""  # Only --unpack=false is stored as empty.
     if not item.flags.get("parents"):
         return tuple(replace(source, unpack=unpack) for source in found)
     before, pivot, _ = word.partition("/./")
@@ -138,12 +142,13 @@ def _file_source(path: Path, name: str) -> Source:
 def _destination(state: StageState, word: str) -> str:
     path = posixpath.join("/", state.config.working_dir, word)
     is_directory = word.endswith(("/", "/.")) or word in (".", "..")
-    path = posixpath.normpath(path).replace("//", "/").rstrip("/") + ("/" if is_directory else "")
-    return path or "/"
+    path = posixpath.normpath(path).replace("//", "/").rstrip("/")
+    return f"{path}/" if is_directory or not path else path
 
 
 def _attributes(job: Job, state: StageState, item: Instruction) -> Attributes:
     from_context = "from" not in item.flags
+    # Files from the context belong to root. Those from a stage or an image keep their owners.
     uid = gid = 0 if from_context else None
     if "chown" in item.flags:
         owner = job.expanded(state, item, item.flags["chown"])

@@ -85,7 +85,10 @@ def is_archive(node: Node) -> bool:
         with node.open() as file:
             compression, content = open_decompressed(file)
             wanted = _BZIP2_SAMPLE_BYTES if compression == "bzip2" else BLOCK_BYTES
-            while len(start) < wanted and (data := content.read(wanted - len(start))):
+            while len(start) < wanted:
+                data = content.read(wanted - len(start))
+                if not data:
+                    break
                 start += data
     except PathProblem:
         return False
@@ -116,7 +119,8 @@ def _copy_directory(plan: CopyPlan, source: Source, writer: LayerWriter) -> None
     target = writer.make_directory(destination, plan.attributes)
     copies: dict[tuple[int, int], Node | None] = {}
     for relative, node in plan.tree.below(source.node):
-        path, inode = f"{target.rstrip('/')}/{relative}", (node.status.st_dev, node.status.st_ino)
+        path = f"{target.rstrip('/')}/{relative}"
+        inode = (node.status.st_dev, node.status.st_ino)
         if first := copies.get(inode):
             writer.hard_link(first, path)
             continue
@@ -148,18 +152,19 @@ def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
             text = accounts.read(_ACCOUNTS_BYTES_MAX).decode("utf-8", "replace")
         fields = _line_of(text.splitlines(), name)
         if fields:
-            return int(fields[2]), int(fields[3]) if file == "/etc/passwd" else int(fields[2])
+            own_id = int(fields[2])
+            group_id = int(fields[3]) if file == "/etc/passwd" else own_id
+            return own_id, group_id
     raise ContextError(f"--chown: the image's {file} has no {name!r}; create it in an earlier RUN, or use its number")
 
 
 def _line_of(lines: Sequence[str], name: str) -> list[str] | None:
     for line in lines:
         fields = line.split(":")
-        if (
-            fields[0] == name
-            and len(fields) >= 4
-            and is_decimal(fields[2])
-            and (is_decimal(fields[3]) or len(fields) == 4)
-        ):
+        if fields[0] != name or len(fields) < 4:
+            continue
+        is_group = len(fields) == 4  # Its last field lists members, where a user has the ID of a group.
+        has_ids = is_decimal(fields[2]) and (is_group or is_decimal(fields[3]))
+        if has_ids:
             return fields
     return None

@@ -92,6 +92,7 @@ class Job:
     #: Decreasing last-used times for the steps, so that `StepCache` evicts later steps first.
     uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
     _fetching: threading.Lock = field(default_factory=threading.Lock)
+    #: The local name of each image that this build has pulled, by name and platform.
     _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def expanded(self, state: StageState, item: Instruction, word: str, *, is_text: bool = False) -> str:
@@ -100,8 +101,9 @@ class Job:
         Raises:
             DockerfileError: the word is malformed.
         """
+        expander = expand_text if is_text else expand
         try:
-            return (expand_text if is_text else expand)(word, state.variables, escape=self.plan.dockerfile.escape)
+            return expander(word, state.variables, escape=self.plan.dockerfile.escape)
         except ExpansionError as error:
             raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
 
@@ -116,7 +118,8 @@ class Job:
             ImageNotFound: the image is missing and this build cannot pull.
             ImageError: the pull failed.
         """
-        name, platform = unambiguous(name), platform or self.platform or PORTABLE
+        name = unambiguous(name)
+        platform = platform or self.platform or PORTABLE
         with self._fetching:
             if self.fetch_image is None:
                 try:
@@ -125,7 +128,7 @@ class Job:
                     raise ImageNotFound(
                         f"{error} (this build uses only local base images and does not pull)"
                     ) from error
-            if not self.pull or (name, platform) in self._pulled:
+            if not self.pull or (name, platform) in self._pulled:  # With --pull, a build pulls each image once.
                 with contextlib.suppress(ImageNotFound):
                     return select(self.store, self._pulled.get((name, platform), name), platform, best_only=True)
             try:
@@ -166,8 +169,10 @@ class Job:
                 raise BuildError(
                     f"from={name}: the stage {earlier.label} is not built before this one; name it without variables"
                 )
-            chains, label = state.chain_ids, f"the stage {earlier.label}"
+            chains = state.chain_ids
+            label = f"the stage {earlier.label}"
         else:
-            chains, label = self.image(name, stage.platform).chain_ids, f"the image {name}"
+            chains = self.image(name, stage.platform).chain_ids
+            label = f"the image {name}"
         tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), label=label)
         return SourceLocation(tree, chains[-1] if chains else "", is_context=False)

@@ -21,7 +21,8 @@ def epoch_s(text: str) -> int | None:
     """
     if not text:
         return None
-    if not (text.isascii() and text.isdecimal() and len(text) <= 12 and int(text) <= _LATEST_S):
+    is_short_number = text.isascii() and text.isdecimal() and len(text) <= 12
+    if not is_short_number or int(text) > _LATEST_S:
         raise BuildError(f"{EPOCH_ARG}={text[:50]} is not a number of seconds since 1970; write e.g. 1700000000")
     return int(text)
 

@@ -40,7 +40,8 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
     def fail(message: str) -> DockerfileError:
         return job.plan.dockerfile.error(item.line, message)
 
-    working_dir, user = state.config.working_dir or "/", state.config.user
+    working_dir = state.config.working_dir or "/"
+    user = state.config.user
     specs = mount_specs.read(item, working_dir, lambda word: job.expanded(state, item, word), fail)
     network = job.expanded(state, item, item.flags.get("network", job.run.network))
     if network not in NETWORKS:
@@ -60,14 +61,14 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
             if script:
                 mounts.append(_script_file(directory, item.heredocs[0].name, script))
             command = StepCommand(
-                lower,
-                str(directory / "diff"),
-                str(directory / "work"),
-                args,
-                environment,
-                working_dir,
-                user,
-                tuple(mounts),
+                lower_dirs=lower,
+                upper_dir=str(directory / "diff"),
+                work_dir=str(directory / "work"),
+                args=args,
+                env=environment,
+                working_dir=working_dir,
+                user=user,
+                mounts=tuple(mounts),
                 host_network=network != "none" and own_network is None,
                 network=own_network,
                 settings=job.run,
@@ -109,6 +110,7 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
     if security not in ("sandbox", "insecure"):
         raise fail(f"RUN --security={security} is unknown; choose sandbox or insecure")
     if security == "insecure" and not job.run.may_be_insecure:
+        # The cause makes this a denial for the client and the audit log.
         raise fail(
             "RUN --security=insecure is not allowed by default; build with --allow security.insecure, on a "
             "node that does not deny privileged, as an administrator"
@@ -126,9 +128,9 @@ def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tup
         content = job.secrets.content(spec.id) if spec.kind == "secret" and spec.env else None
         if content is not None:
             env[spec.env] = content.decode("utf-8", "surrogateescape")
-    agent = next((spec for spec in specs if spec.kind == "ssh" and job.agents.has(spec.id)), None)
-    if agent is not None:
-        env["SSH_AUTH_SOCK"] = agent.target
+    agent_sockets = [spec.target for spec in specs if spec.kind == "ssh" and job.agents.has(spec.id)]
+    if agent_sockets:
+        env["SSH_AUTH_SOCK"] = agent_sockets[0]
     return tuple(f"{name}={value}" for name, value in env.items()), key_environment
 
 
@@ -138,14 +140,18 @@ def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str
         return metadata.command_of(state.config, item), ""
     shell = state.config.shell or metadata.DEFAULT_SHELL
     line = item.args[0]
-    is_bare_heredoc = line.strip() in {
-        f"<<{dash}{quote}{doc.name}{quote}" for doc in item.heredocs for dash in ("", "-") for quote in ("", '"', "'")
-    }
-    if is_bare_heredoc and item.heredocs[0].body.startswith("#!"):
-        return (*shell, f"{_SCRIPTS}/{item.heredocs[0].name}"), item.heredocs[0].body
-    if is_bare_heredoc:
-        return (*shell, item.heredocs[0].body), ""
-    return (*shell, line + "\n" + "".join(f"{doc.body}{doc.name}\n" for doc in item.heredocs)), ""
+    if not any(line.strip() in _heredoc_markers(document.name) for document in item.heredocs):
+        # The line has a command, so the shell gets the heredocs as they were written.
+        bodies = "".join(f"{document.body}{document.name}\n" for document in item.heredocs)
+        return (*shell, f"{line}\n{bodies}"), ""
+    script = item.heredocs[0]
+    if script.body.startswith("#!"):
+        return (*shell, f"{_SCRIPTS}/{script.name}"), script.body
+    return (*shell, script.body), ""
+
+
+def _heredoc_markers(name: str) -> set[str]:
+    return {f"{start}{quote}{name}{quote}" for start in ("<<", "<<-") for quote in ("", '"', "'")}
 
 
 # ---- mounts --------------------------------------------------------------------------------------
@@ -164,9 +170,10 @@ def _key(spec: MountSpec, bind: tuple[SourceLocation, Source] | None) -> list[ob
     content: object = ""
     if bind:
         origin, source = bind
-        content = (
-            sources.digest(origin.tree, [source], Attributes()) if origin.is_context else [origin.chain_id, spec.source]
-        )
+        if origin.is_context:
+            content = sources.digest(origin.tree, [source], Attributes())
+        else:  # The chain ID already covers the content of a stage or an image.
+            content = [origin.chain_id, spec.source]
     return [spec.kind, spec.target, spec.id, spec.env, spec.read_only, spec.mode, spec.uid, spec.gid, content]
 
 
@@ -188,7 +195,7 @@ class _Mounter:
                 source = _bind_source(*bind, self.directory, read_only=spec.read_only)
                 return StepMount(spec.target, source, spec.read_only)
             case "cache":
-                if team := self.job.store.scope.team:
+                if team := self.job.store.scope.team:  # A team must not read or poison the caches of others.
                     spec = replace(spec, id=f"{team}\0{spec.id}")
                 directory = self.exit_stack.enter_context(
                     self.job.caches.use(spec, lambda target: self._fill(spec, target), self.job.stop)

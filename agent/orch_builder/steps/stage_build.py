@@ -64,8 +64,12 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
         except BaseException:
             job.stop.set()
             raise
-    if failed := [error for future in futures.values() if (error := future.exception())]:
-        raise min(failed, key=lambda error: isinstance(error, StageStopped))
+    outcomes = [future.exception() for future in futures.values()]
+    errors = [error for error in outcomes if error]
+    # The user needs the failure that stopped the other stages, not theirs.
+    causes = [error for error in errors if not isinstance(error, StageStopped)]
+    if errors:
+        raise causes[0] if causes else errors[0]
     return futures[needed[-1].index].result()
 
 
@@ -119,7 +123,8 @@ class _StageBuild:
             yield
         except (BuildError, ImageError) as error:
             final: Exception = error
-            if isinstance(error, ContextError | ImageError) or type(error) is BuildError:
+            lacks_line = isinstance(error, ContextError | ImageError) or type(error) is BuildError
+            if lacks_line:
                 final = BuildError(f"{self._job.plan.dockerfile.file}:{line}: {error}")
             if self._job.stop.is_set() and not isinstance(error, StepFailed):
                 final = StageStopped(str(final))
@@ -135,11 +140,12 @@ class _StageBuild:
         platform = parse_platform(self._stage.platform or self._job.platform)
         empty = ImageConfig(env=(DEFAULT_PATH,), architecture=platform.architecture, variant=platform.variant)
         named_context = self._job.named.get(base)
-        if base == SCRATCH and named_context is None and self._stage.base_index is None:
+        is_context_or_stage = named_context is not None or self._stage.base_index is not None
+        if base == SCRATCH and not is_context_or_stage:
             return StageState(empty), ()
         if isinstance(named_context, BuildContext):
-            state = StageState(empty)
-            return state, parser.parse_triggers((f"COPY --from={base} / /",), image=base)
+            # A directory as the base is an empty image into which the directory is copied first.
+            return StageState(empty), parser.parse_triggers((f"COPY --from={base} / /",), image=base)
         base = named_context or base
         if self._stage.base_index is not None:
             state = replace(self._job.finished[self._stage.base_index], args={}, sets_cmd=False)
@@ -173,7 +179,7 @@ class _StageBuild:
             escape=plan.dockerfile.escape,
             fail=lambda message: plan.dockerfile.error(item.line, message),
         )
-        if item.keyword == "ENV":
+        if item.keyword == "ENV":  # It overrides an earlier ARG of the same name.
             names = {self._job.expanded(state, item, word) for word in item.args[::2]}
             state = replace(state, args={name: value for name, value in state.args.items() if name not in names})
         if item.keyword == "ENTRYPOINT" and not state.sets_cmd:
@@ -186,6 +192,7 @@ class _StageBuild:
     def _step(self, state: StageState, item: Instruction, progress: StepProgress) -> StageState:
         prepared: PreparedStep | None
         if item.keyword not in _STEP_KEYWORDS:
+            # A classic build caches every instruction. `_layer` then writes the entry in the history.
             state = replace(self._configure(state, item), history=state.history)
             prepared = PreparedStep(
                 {"step": item.text, "env": state.variables}, lambda _directory, _lower, _output: None
@@ -207,19 +214,12 @@ class _StageBuild:
         return self._layer(state, prepared, item.text, progress)
 
     def _layer(self, state: StageState, prepared: PreparedStep, text: str, progress: StepProgress) -> StageState:
-        store, epoch_s = self._job.store, self._job.epoch_s
-        record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
-        if epoch_s is not None:
-            record["epoch"] = epoch_s
-        # Secrets, proxies and cache mounts affect a layer's content but are not part of its cache key.
-        if store.scope.team:
-            record["scope"] = store.scope.team
-        key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
+        """Takes a step's layer from the cache, or else creates it."""
+        store = self._job.store
+        epoch_s = self._job.epoch_s
+        key = self._cache_key(state, prepared)
         used_ns = next(self._job.uses_ns)
-        skip_cache = self._job.no_cache or self._stage.name in self._job.no_cache_stages
-        local = None if skip_cache or self._job.only_imported else store.steps.get(key, used_ns)
-        known = None if skip_cache else local or self._job.imported_steps.get(key)
-        if known and (not known.diff_id or store.layers.get(known.chain_id)):
+        if known := self._cached_step(key, used_ns):
             progress.cached()
             return state.with_step(known, text, key)
         lower = self._job.lower_dirs(state)
@@ -243,6 +243,26 @@ class _StageBuild:
         store.steps.put(key, step, used_ns)
         progress.done()
         return state.with_step(step, text, key)
+
+    def _cache_key(self, state: StageState, prepared: PreparedStep) -> str:
+        record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
+        if self._job.epoch_s is not None:
+            record["epoch"] = self._job.epoch_s
+        # Teams share no steps: secrets, proxies and cache mounts affect a layer's content but are not part of its key.
+        if team := self._job.store.scope.team:
+            record["scope"] = team
+        return hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
+
+    def _cached_step(self, key: str, used_ns: int) -> CachedStep | None:
+        job = self._job
+        if job.no_cache or self._stage.name in job.no_cache_stages:
+            return None
+        local = None if job.only_imported else job.store.steps.get(key, used_ns)
+        known = local or job.imported_steps.get(key)
+        if known is None:
+            return None
+        has_lost_layer = known.diff_id and not job.store.layers.get(known.chain_id)
+        return None if has_lost_layer else known
 
     def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, PreparedStep | None]:
         word = self._job.expanded(state, item, item.args[0])

@@ -3,10 +3,12 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from orch_builder.dockerfile.metadata import environment_of
 from orch_images.model import HistoryEntry, ImageConfig
 from orch_images.step_cache import CachedStep
 
 #: The comment of each history entry. Entries for steps append their cache key.
+#: This is a stored format: `steps_from_history` reads it from images that earlier releases have pushed.
 COMMENT = "orch image build"
 KEY_CHARACTERS = 64
 
@@ -34,7 +36,7 @@ class StageState:
     @property
     def environment(self) -> Mapping[str, str]:
         """The variables set by ENV or inherited from the base image."""
-        return dict(item.partition("=")[::2] for item in self.config.env)
+        return environment_of(self.config)
 
     @property
     def variables(self) -> Mapping[str, str]:
@@ -71,7 +73,8 @@ def steps_from_history(
     found: dict[str, CachedStep] = {}
     layers = iter(zip(diff_ids, chain_ids, strict=True))
     diff_id = chain_id = ""
-    for _ in range(len(diff_ids) - sum(not entry.empty_layer for entry in history)):
+    layers_with_history = sum(not entry.empty_layer for entry in history)
+    for _ in range(len(diff_ids) - layers_with_history):
         diff_id, chain_id = next(layers)  # a base image may have no history
     for entry in history:
         if not entry.empty_layer:
