@@ -126,10 +126,8 @@ def _docker_images(members: "_Members") -> Iterator[_ArchivedImage]:
         digest = _digest_in_name(config_name)
         if digest and digests.of_bytes(config_raw) != digest:
             raise DigestMismatch(f"the archive's {config_name} does not match its digest; copy it again")
-        layers = tuple(
-            _LayerBlob(name, _digest_in_name(name))
-            for name in (_text(layer, "manifest.json: Layers[]") for layer in _sequence(item.get("Layers"), "Layers"))
-        )
+        names = [_text(layer, "manifest.json: Layers[]") for layer in _sequence(item.get("Layers"), "Layers")]
+        layers = tuple(_LayerBlob(name, _digest_in_name(name)) for name in names)
         tags = tuple(_text(tag, "manifest.json: RepoTags[]") for tag in _sequence(item.get("RepoTags"), "RepoTags"))
         yield _ArchivedImage(config_raw, b"", layers, tuple(_reference(tag) for tag in tags))
 
@@ -158,7 +156,8 @@ def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
     found = False
     for names, entries in by_name.items():
         # Entries with the same name are the platforms of one image. Unnamed entries are separate images.
-        for group in [entries] if names else [[entry] for entry in entries]:
+        groups = [entries] if names else [[entry] for entry in entries]
+        for group in groups:
             if image := _oci_image(members, manifests.ImageIndex(tuple(group)), names):
                 found = True
                 yield image
@@ -187,7 +186,8 @@ def _oci_image(
         image = _ArchivedImage(members.blob(manifest.config.digest, manifest.config.size_bytes), raw, layers, names)
         if is_accepted(read_config(image.config_raw).config, accepted):
             return image
-        foreign = foreign or image
+        if foreign is None:
+            foreign = image  # A node can store, save and push an image that it cannot run.
     return foreign
 
 
@@ -229,6 +229,7 @@ class _Members:
         self._limits = limits
         # An unnamed file leaves nothing behind if the process is killed.
         self._file = tempfile.TemporaryFile(dir=staging)  # noqa: SIM115 - closed by __exit__
+        #: The offset and size of each member in the spooled file.
         self._extents: dict[str, tuple[int, int]] = {}
         self._links: dict[str, str] = {}
         tar_limits = UnpackLimits(entries=limits.members, unpacked_bytes=limits.unpacked_bytes)
@@ -256,7 +257,8 @@ class _Members:
                 for position, data in entries.chunks(entry):
                     self._file.seek(offset + position)
                     self._file.write(data)
-                self._file.truncate(self._file.seek(offset + entry.size))
+                self._file.seek(offset + entry.size)
+                self._file.truncate()  # A sparse member can end with a hole, for which nothing was written.
                 self._extents[name] = (offset, entry.size)
             elif entry.kind is TarEntryKind.SYMLINK:
                 # Older `docker save` writes a layer that occurs twice as a link to its first copy.
@@ -264,8 +266,8 @@ class _Members:
             elif entry.kind is TarEntryKind.HARD_LINK:
                 self._links[name] = _joined("", entry.target)
 
-    def open(self, name: str) -> _Region:
-        requested, name = name, _joined("", name)
+    def open(self, requested: str) -> _Region:
+        name = _joined("", requested)
         for _ in range(_LINKS_MAX):
             if name in self._extents:
                 return _Region(self._file, *self._extents[name])
@@ -289,7 +291,8 @@ class _Members:
 
     def blob_name(self, digest: str, size: int | None = None) -> str:
         name = "blobs/sha256/" + digests.hex_of(digest)
-        if name in self._extents and size is not None and self._extents[name][1] != size:
+        is_comparable = name in self._extents and size is not None
+        if is_comparable and self._extents[name][1] != size:
             raise DigestMismatch(
                 f"the archive's {name} does not match the size in its descriptor; copy the archive again"
             )

@@ -26,7 +26,10 @@ def commit(
     step = HistoryEntry(" ".join(config.command), empty_layer=False, created=timestamp(), comment=message)
     with store.ingesting():
         store.layers.unpack(tar, diff_id=diff_ids[-1], chain_id=chain_id, parents=parents, limits=DEFAULT_UNPACK_LIMITS)
-        history = store.document(parent).history or (HistoryEntry("", empty_layer=False),) * len(parents)
+        history = store.document(parent).history
+        if not history:
+            # Steps are matched to layers by position, so the new step needs a blank one for each layer below it.
+            history = (HistoryEntry("", empty_layer=False),) * len(parents)
         document = ConfigDocument(config, diff_ids, (*history, step), step.created, parent.id)
         info = store.register(write_config(document), references=names)
     for each in names:
@@ -36,9 +39,10 @@ def commit(
 
 def overridden(base: ImageConfig, new: ImageConfig) -> ImageConfig:
     """Returns `base` with the settings that `new` has. As in Docker, an entrypoint discards the command."""
+    env_by_name = {entry.partition("=")[0]: entry for entry in (*base.env, *new.env)}
     return replace(
         base,
-        env=tuple({entry.partition("=")[0]: entry for entry in (*base.env, *new.env)}.values()),
+        env=tuple(env_by_name.values()),
         entrypoint=base.entrypoint if new.entrypoint is None else new.entrypoint,
         cmd=new.cmd if new.cmd or new.entrypoint else base.cmd,
         user=new.user or base.user,

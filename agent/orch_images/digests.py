@@ -41,7 +41,7 @@ def chain_ids(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
     """Returns the chain ID of each layer, lowest first (OCI image specification, config.md, "Layer ChainID")."""
     chains: list[str] = []
     for diff_id in diff_ids:
-        hex_of(diff_id)
+        hex_of(diff_id)  # The config is untrusted, and this refuses anything but a digest.
         chains.append(of_bytes(f"{chains[-1]} {diff_id}".encode()) if chains else diff_id)
     return tuple(chains)
 

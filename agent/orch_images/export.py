@@ -61,14 +61,15 @@ class ArchiveWriter:
         """
         with self._store.ingesting():
             by_id: dict[str, ImageInfo] = {}
-            images: dict[str, list[str]] = {}
+            tags_by_id: dict[str, list[str]] = {}
             for name in names:
                 image = self._store.resolve(name)
                 by_id[image.id] = image
-                tags = images.setdefault(image.id, [])
-                if (tag := _tag(name, image)) and tag not in tags:
+                tags = tags_by_id.setdefault(image.id, [])
+                tag = _tag(name, image)
+                if tag and tag not in tags:
                     tags.append(tag)
-            documents = [self._image(by_id[image_id], tags) for image_id, tags in images.items()]
+            documents = [self._image(by_id[image_id], tags) for image_id, tags in tags_by_id.items()]
             if self._with_origins:
                 origins = [digest for image in by_id.values() for digest in self._origins(image)]
                 self._document(ORIGIN_MEMBER, _json(origins))

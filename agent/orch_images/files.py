@@ -18,7 +18,8 @@ SPACE_CHECK_BYTES = 128 * 1024 * 1024
 _BLOCK_BYTES = 512  # the unit of st_blocks, regardless of the file system's block size (stat(2))
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syncfs.argtypes = (ctypes.c_int,)
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # include/uapi/linux/fcntl.h and fs.h
+_AT_FDCWD = -100  # include/uapi/linux/fcntl.h
+_RENAME_EXCHANGE = 2  # include/uapi/linux/fs.h
 
 
 def require_space(path: Path | int, needed_bytes: int = 0) -> None:
@@ -29,7 +30,8 @@ def require_space(path: Path | int, needed_bytes: int = 0) -> None:
     """
     found = os.statvfs(path)
     free_bytes = found.f_bavail * found.f_frsize
-    if free_bytes - needed_bytes < min(RESERVE_BYTES, found.f_blocks * found.f_frsize // 100):
+    reserve_bytes = min(RESERVE_BYTES, found.f_blocks * found.f_frsize // 100)
+    if free_bytes - needed_bytes < reserve_bytes:
         raise DiskFull(
             f"not enough disk space for the image: it needs {max(needed_bytes, 0) >> 20} MiB more, and the "
             f"node's disk has {free_bytes >> 20} MiB left; free some space (orch system df, orch image prune "

@@ -91,6 +91,7 @@ def _parse(path: Path) -> Index | None:
             image_id: IndexEntry(image_id, tuple(item["chain_ids"]), item["size_bytes"], item["manifest_digest"])
             for image_id, item in raw["images"].items()
         }
+        # The lookup makes a name without an image count as damage.
         references = {name: images[image_id].id for name, image_id in raw["references"].items()}
         return Index(images, references, dict(raw["tagged_at"]))
     except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):

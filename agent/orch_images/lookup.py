@@ -69,12 +69,14 @@ def names_removed_with(name: str, names: Collection[str]) -> tuple[str, ...]:
     """Returns the references to remove for `name`. A repository's last tag takes its digest references with it."""
     repository = reference.parse(name).name
     alike = [other for other in names if other != name and reference.parse(other).name == repository]
-    return (name,) if any("@" not in other for other in alike) else (name, *alike)
+    has_other_tag = any("@" not in other for other in alike)
+    return (name,) if has_other_tag else (name, *alike)
 
 
 def has_several_names(names: Collection[str]) -> bool:
     """Returns whether references span several tags or repositories. As in Docker, digests do not count."""
-    return sum("@" not in name for name in names) > 1 or len({reference.parse(name).name for name in names}) > 1
+    tags = [name for name in names if "@" not in name]
+    return len(tags) > 1 or len({reference.parse(name).name for name in names}) > 1
 
 
 def familiar_names(names: Collection[str]) -> tuple[str, ...]:

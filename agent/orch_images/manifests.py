@@ -127,7 +127,7 @@ def search(
         if isinstance(found, Manifest):
             yield raw, found
         else:
-            pending[:0] = found.entries
+            pending = [*found.entries, *pending]
     raise LimitExceeded("the image's indexes are nested too deeply; create the image again with a flat index")
 
 
@@ -153,7 +153,9 @@ def _kind_by_shape(document: Mapping[str, Any]) -> str:
     """Infers the media type from a document's fields, because OCI makes mediaType optional."""
     if document.get("schemaVersion", _SCHEMA_VERSION) != _SCHEMA_VERSION:
         return ""
-    return OCI_INDEX if "manifests" in document else OCI_MANIFEST if "config" in document else ""
+    if "manifests" in document:
+        return OCI_INDEX
+    return OCI_MANIFEST if "config" in document else ""
 
 
 def _index(document: Mapping[str, Any]) -> ImageIndex:
@@ -185,8 +187,10 @@ def _manifest(document: Mapping[str, Any]) -> Manifest:
 def _descriptor(value: object, max_bytes: int) -> Descriptor:
     if not isinstance(value, dict):
         raise _malformed("a descriptor is not an object")
-    digest, size, kind = value.get("digest"), value.get("size"), value.get("mediaType", "")
-    if not isinstance(digest, str) or not isinstance(kind, str) or isinstance(size, bool) or not isinstance(size, int):
+    digest = value.get("digest")
+    size = value.get("size")
+    kind = value.get("mediaType", "")
+    if not isinstance(digest, str) or not isinstance(kind, str) or type(size) is not int:
         raise _malformed("a descriptor lacks a valid digest, size or media type")
     digests.hex_of(digest)
     if not 0 <= size <= max_bytes:

@@ -150,7 +150,8 @@ def read_config(raw: bytes) -> ConfigDocument:
     )
     history = tuple(_read_history(reader, entry) for entry in reader.sequence(top.get("history"), "history"))
     diff_ids = tuple(reader.strings(rootfs.get("diff_ids"), "rootfs.diff_ids") or ())
-    created, parent = (reader.string(top.get(name), name) for name in ("created", "parent"))
+    created = reader.string(top.get("created"), "created")
+    parent = reader.string(top.get("parent"), "parent")
     return ConfigDocument(config, diff_ids, history, created, parent)
 
 
@@ -182,6 +183,7 @@ def write_config(document: ConfigDocument) -> bytes:
         "rootfs": {"type": "layers", "diff_ids": list(document.diff_ids)},
         "history": [_write_history(entry) for entry in document.history],
     }
+    # Other empty values are left out, but these two must not read back as unset.
     if config.cmd is not None and not config.cmd:
         top["config"]["Cmd"] = []
     if config.entrypoint is not None and not config.entrypoint:
@@ -295,6 +297,7 @@ class _Reader:
             return ""
         if not isinstance(value, str):
             raise self._refusal(path, "a string")
+        # JSON can spell a lone surrogate, which UTF-8 cannot encode.
         return _SURROGATE.sub("\ufffd", value)
 
     def integer(self, value: object, path: str) -> int:

@@ -21,18 +21,18 @@ def referring_documents(image_id: str, documents: Collection[bytes]) -> tuple[by
     Raises:
         ArchiveRefused: a document is malformed.
     """
-    targets = {digests.of_bytes(raw): manifests.read(raw, "") for raw in documents}
     by_digest = {digests.of_bytes(raw): raw for raw in documents}
-    found = [key for key, read in targets.items() if isinstance(read, Manifest) and read.config.digest == image_id]
-    for _ in documents:  # indexes can be nested
-        found += [
-            key
-            for key, read in targets.items()
-            if key not in found
-            and not isinstance(read, Manifest)
-            and any(item.digest in found for item in read.entries)
-        ]
-    return tuple(by_digest[key] for key in found)
+    found = []
+    indexes = {}
+    for digest, raw in by_digest.items():
+        document = manifests.read(raw, "")
+        if not isinstance(document, Manifest):
+            indexes[digest] = {entry.digest for entry in document.entries}
+        elif document.config.digest == image_id:
+            found.append(digest)
+    for _ in documents:  # Indexes can be nested, and each round climbs one level.
+        found += [digest for digest, listed in indexes.items() if digest not in found and listed.intersection(found)]
+    return tuple(by_digest[digest] for digest in found)
 
 
 def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...]:
@@ -56,7 +56,10 @@ def stored_below(roots: Collection[str], image_ids: Collection[str], find: Calla
     pending = list(roots)
     while pending:
         digest = pending.pop()
-        if digest in found or not (raw := find(digest)):
+        if digest in found:
+            continue
+        raw = find(digest)
+        if not raw:
             continue
         with contextlib.suppress(ArchiveRefused):
             document = manifests.read(raw, "")

@@ -51,7 +51,8 @@ class Reference:
         if self.registry != DEFAULT_REGISTRY:
             return self.name
         namespace, _, rest = self.repository.partition("/")
-        return rest if namespace == DEFAULT_NAMESPACE and rest and "/" not in rest else self.repository
+        is_official = namespace == DEFAULT_NAMESPACE and rest and "/" not in rest
+        return rest if is_official else self.repository
 
     def _suffix(self) -> str:
         return (f":{self.tag}" if self.tag else "") + (f"@{self.digest}" if self.digest else "")
@@ -103,7 +104,8 @@ def of_registry(registry: str) -> Reference:
 def _split_registry(path: str) -> tuple[str, str]:
     """Splits off the registry: a first component that is `localhost` or has a dot, port or capital letter."""
     first, slash, rest = path.partition("/")
-    if slash and (first == "localhost" or any(mark in first for mark in ".:[") or first != first.lower()):
+    looks_like_host = first == "localhost" or any(mark in first for mark in ".:[") or first != first.lower()
+    if slash and looks_like_host:
         return (DEFAULT_REGISTRY if first == "index.docker.io" else first), rest
     return DEFAULT_REGISTRY, path
 

@@ -32,7 +32,8 @@ def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool 
     indexes = list(_indexes(store, name, named))
     if not indexes and is_accepted(named.config, accepted):
         return named
-    found = [image for index in indexes if (image := _first_present(store, index, accepted, best_only=best_only))]
+    best_of_each = [_first_present(store, index, accepted, best_only=best_only) for index in indexes]
+    found = [image for image in best_of_each if image]
     if not found:
         raise ImageNotFound(
             f"the image {name} on this node is for {named.config.platform}, not for {accepted[0]}; "
@@ -49,9 +50,11 @@ def _indexes(store: ImageStore, name: str, image: ImageInfo) -> Iterator[manifes
     except InvalidReference:
         return  # an ID
     for known in map(reference.parse, image.references):
-        if known.digest and known.name == requested.name and requested.digest in (None, known.digest):
+        is_requested = known.name == requested.name and requested.digest in (None, known.digest)
+        if known.digest and is_requested:
             raw = store.blobs.find(known.digest)
-            if raw and isinstance(index := manifests.read(raw, ""), manifests.ImageIndex):
+            index = manifests.read(raw, "") if raw else None
+            if isinstance(index, manifests.ImageIndex):
                 yield index
 
 
@@ -60,7 +63,9 @@ def _first_present(
 ) -> ImageInfo | None:
     def read(entry: manifests.Descriptor) -> bytes | None:
         raw = store.blobs.find(entry.digest)
-        if raw is None and best_only and entry.platform:
+        # The search goes from best to worst, so this entry is better than any that the node has.
+        lacks_better = raw is None and entry.platform is not None
+        if best_only and lacks_better:
             raise ImageNotFound(f"the image for {entry.platform} is not on this node")
         return raw
 

@@ -66,7 +66,7 @@ class StepCache:
             size_of: returns a layer's size by chain ID, or 0 if evicting the step would not free it.
             bytes_max: the size limit.
         """
-        seen = {""}
+        seen = {""}  # A step that changes nothing in an empty image has no layer.
         total = 0
         for path in self._by_use():
             step = _read(path)

@@ -21,7 +21,7 @@ import contextlib
 import os
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
@@ -105,9 +105,12 @@ class ImageStore:
 
     def announce(self, action: str, image: ImageInfo, name: reference.Reference | None = None) -> None:
         """Reports an event as Docker does: a pull or a push concerns the name, and any other the image."""
-        subject, shown = image.id, name.familiar if name else image.id
         if name and action in ("pull", "push"):
-            subject, shown = name.familiar, name.familiar_name
+            subject = name.familiar
+            shown = name.familiar_name
+        else:
+            subject = image.id
+            shown = name.familiar if name else image.id
         self.on_event(action, subject, {**event_labels(image.config.labels), "name": shown})
 
     # ---- finding --------------------------------------------------------------------------------
@@ -187,14 +190,17 @@ class ImageStore:
         """Returns the size of the layers that each image shares with no other, by ID."""
         images = self._read_table().images.values()
         users = Counter(chain for entry in images for chain in entry.chain_ids)
-        sizes = {chain: layer.size_bytes for chain in users if users[chain] == 1 and (layer := self.layers.get(chain))}
+        sizes = self._layer_sizes(chain for chain, count in users.items() if count == 1)
         return {entry.id: sum(sizes.get(chain, 0) for chain in entry.chain_ids) for entry in images}
 
     def step_layers(self) -> Mapping[str, int]:
         """Returns the size in bytes of each layer that only the build cache uses, by chain ID."""
         image_chains = {chain for entry in self._read_table().images.values() for chain in entry.chain_ids}
         step_chains = {step.chain_id for step in self.steps.records() if step.chain_id} - image_chains
-        return {chain: layer.size_bytes for chain in step_chains if (layer := self.layers.get(chain))}
+        return self._layer_sizes(step_chains)
+
+    def _layer_sizes(self, chain_ids: Iterable[str]) -> dict[str, int]:
+        return {layer.chain_id: layer.size_bytes for layer in map(self.layers.get, chain_ids) if layer}
 
     # ---- adding ---------------------------------------------------------------------------------
 
@@ -251,7 +257,9 @@ class ImageStore:
             found = archive.load(source, self.layers, self._staging, self._archive_limits, self._unpack_limits)
             images = list(found)
             ids = [digests.of_bytes(image.config_raw) for image in images]
-            if len(ids) != 1 or (pinned is None and ids != [requested]):
+            # A registry's digest is not the image's ID, so `origin.names` checks it before the image gets a name.
+            is_expected = len(ids) == 1 if pinned else ids == [requested]
+            if not is_expected:
                 raise DigestMismatch(
                     f"the archive received for {name} is not the image {requested[:19]}; check the node that sent it"
                 )
@@ -314,7 +322,8 @@ class ImageStore:
             LimitExceeded: the config is too large.
             StoreCorrupt: a layer is missing.
         """
-        document, limits = read_config(config_raw), self._archive_limits
+        document = read_config(config_raw)
+        limits = self._archive_limits
         for what, count, limit in (
             ("bytes of configuration", len(config_raw), limits.document_bytes),
             ("labels", len(document.config.labels), limits.labels),
@@ -342,6 +351,7 @@ class ImageStore:
                 entry = table.images.get(image_id, entry)
             names = tuple(ref.canonical for ref in references)
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
+            # An image from another node must not take a name that was assigned here more recently.
             names = tuple(name for name in names if table.tagged_at.get(name, 0) <= at_ms)
             table = table.with_image(entry, names, at_ms)
             index.write(self._table, table, durable=self._durable)
@@ -367,7 +377,8 @@ class ImageStore:
             names = (new.canonical,)
             table = table.with_image(entry, names, tagged_at_unix_ms or table.next_tag_time(names))
             index.write(self._table, table, durable=self._durable)
-        self.announce("tag", info := self._info(table, entry), new)
+        info = self._info(table, entry)
+        self.announce("tag", info, new)
         return info
 
     # ---- removing -------------------------------------------------------------------------------
@@ -388,22 +399,25 @@ class ImageStore:
             names = table.names_of(entry.id)
             by_name = lookup.stored_name(table, name_or_id)
             removed = lookup.names_removed_with(by_name, names) if by_name else names
-            last = len(removed) == len(names)
-            if not by_name and lookup.has_several_names(names) and not force:
+            leaves_no_name = len(removed) == len(names)
+            is_ambiguous = not by_name and lookup.has_several_names(names)
+            if is_ambiguous and not force:
                 raise ImageInUse(
                     f"image {name_or_id} has {len(names)} names ({', '.join(lookup.familiar_names(names))}); "
                     "remove them by name, or use --force"
                 )
             used = entry.id in in_use
-            if last and used and not force:
+            if leaves_no_name and used and not force:
                 raise ImageInUse(
                     f"image {name_or_id} is used by a task or container; remove that first, or use --force to untag"
                 )
-            deleted = last and not used
+            deleted = leaves_no_name and not used
             table = table.without_image(entry.id) if deleted else table.without_names(removed)
             index.write(self._table, table, durable=self._durable)
-        for action in ["untag"] * len(removed) + ["delete"] * deleted:
-            self.on_event(action, entry.id, {"name": entry.id})
+        for _ in removed:
+            self.on_event("untag", entry.id, {"name": entry.id})
+        if deleted:
+            self.on_event("delete", entry.id, {"name": entry.id})
         freed_bytes = self.collect_garbage() if deleted else 0
         return RemovalResult(lookup.familiar_names(removed), entry.id if deleted else None, freed_bytes)
 
@@ -415,9 +429,11 @@ class ImageStore:
         with files.try_lock(self.root / "ingest.lock") as is_idle:
             freed_bytes = self._discard() if is_idle else 0
         with files.try_lock(self.root / "trash.lock") as is_locked:
-            while is_locked and (discarded := list(self._trash.iterdir())):
-                for path in discarded:
-                    files.remove_tree(path)
+            if is_locked:
+                # Others add to the trash meanwhile, and leave it to the holder of this lock.
+                while discarded := list(self._trash.iterdir()):
+                    for path in discarded:
+                        files.remove_tree(path)
         return freed_bytes
 
     def _discard(self) -> int:

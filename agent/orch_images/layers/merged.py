@@ -132,20 +132,18 @@ class MergedTree:
 
     def _walk(self, path: str, *, follow: bool) -> tuple[Node, list[str]]:
         """Returns the last node that exists and the components beyond it."""
-        pending = [part for part in reversed(path.split("/")) if part not in ("", ".")]
-        trail = [self.root()]
+        pending = _steps_reversed(path)
+        trail = [self.root()]  # the nodes from the root to the current position
         links = link_steps = 0
         while pending:
             part = pending.pop()
             if part == "..":
-                trail = trail[:-1] or trail
+                if len(trail) > 1:  # The root is its own parent, so no path leads out of the stack.
+                    trail.pop()
                 continue
             node = self.child(trail[-1], part)
             if node is None:
-                missing = [part]
-                while pending and missing:
-                    rest = pending.pop()
-                    missing = missing[:-1] if rest == ".." else [*missing, rest]
+                missing = _take_missing(part, pending)
                 if missing:
                     return trail[-1], missing
                 continue
@@ -157,8 +155,9 @@ class MergedTree:
                 link_steps += target.count("/") + 1
                 if link_steps > _LINK_STEPS_MAX:
                     raise PathProblem(f"the links in {path} have more than {_LINK_STEPS_MAX} components; shorten them")
-                trail = trail[:1] if target.startswith("/") else trail
-                pending += [step for step in reversed(target.split("/")) if step not in ("", ".")]
+                if target.startswith("/"):
+                    trail = trail[:1]
+                pending += _steps_reversed(target)
                 continue
             if pending and not node.is_directory:
                 raise PathProblem(f"{path} leads through {node.path}, which is a file; check the path")
@@ -172,7 +171,8 @@ class MergedTree:
         Raises:
             PathProblem: no file can have this name.
         """
-        if not is_plain_name(on_disk := name_on_disk(name)):
+        on_disk = name_on_disk(name)
+        if not is_plain_name(on_disk):
             raise PathProblem(f"{name[:200]!r} is not a valid file name; check the path")
         name = on_disk
         path = f"{directory.path.rstrip('/')}/{name}"
@@ -189,12 +189,33 @@ class MergedTree:
             if not stat.S_ISDIR(status.st_mode):
                 if top is None:
                     return Node(path, status, candidate)
-                break
-            top = top or status
+                break  # A directory hides a file below it, and that file hides all that lies deeper.
+            if top is None:
+                top = status
             merged.append(candidate)
             if is_opaque(candidate):
                 break
         return Node(path, top, merged[0], tuple(merged)) if top else None
+
+
+def _steps_reversed(path: str) -> list[str]:
+    """Returns the components of a path as a stack, with the first one on top."""
+    return [part for part in reversed(path.split("/")) if part not in ("", ".")]
+
+
+def _take_missing(first: str, pending: list[str]) -> list[str]:
+    """Takes the components below a missing directory from `pending`, and returns its name and theirs.
+
+    Returns an empty list as soon as `..` leads back out of it, because the rest of the path may contain links.
+    """
+    missing = [first]
+    while pending and missing:
+        part = pending.pop()
+        if part == "..":
+            missing.pop()
+        else:
+            missing.append(part)
+    return missing
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +229,9 @@ class Attributes:
 
     def owner_of(self, status: os.stat_result) -> tuple[int, int]:
         """Returns the UID and GID of a copy, given the source's status."""
-        return status.st_uid if self.uid is None else self.uid, status.st_gid if self.gid is None else self.gid
+        uid = status.st_uid if self.uid is None else self.uid
+        gid = status.st_gid if self.gid is None else self.gid
+        return uid, gid
 
     def mode_of(self, mode: int) -> int:
         """Returns the permission bits of a copy, given the source's full mode."""
@@ -257,7 +280,7 @@ class LayerWriter:
             return
         path, present = self._place(path, attributes)
         if node.is_directory:
-            present = self.tree.lookup(path)
+            present = self.tree.lookup(path)  # Unlike `_place`, this accepts a link to a directory.
             if present and not present.is_directory:
                 raise PathProblem(f"{path} is a file and cannot be replaced by a directory; choose another destination")
             target = self.make_directory(path, Attributes())
@@ -417,7 +440,10 @@ def is_opaque(directory: str) -> bool:
 def _copy_content(source: int, target: int) -> None:
     for start, end in _data_ranges(source):
         position = os.lseek(target, start, os.SEEK_SET)
-        while position < end and (sent := os.sendfile(target, source, position, end - position)):
+        while position < end:
+            sent = os.sendfile(target, source, position, end - position)
+            if not sent:
+                break
             position += sent
     os.ftruncate(target, os.fstat(source).st_size)
 
@@ -429,7 +455,7 @@ def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
         try:
             start = os.lseek(descriptor, end, os.SEEK_DATA)
         except OSError as error:
-            if error.errno == errno.ENXIO:
+            if error.errno == errno.ENXIO:  # Only a hole is left (lseek(2)).
                 return
             raise
         end = os.lseek(descriptor, start, os.SEEK_HOLE)

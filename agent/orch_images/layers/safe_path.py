@@ -70,16 +70,17 @@ class SafeRoot:
         cached = self._open.get(parts)
         if cached is not None:
             return cached
-        depth = next((n for n in range(len(parts) - 1, 0, -1) if parts[:n] in self._open), 0)
+        depth = self._open_depth(parts)
         descriptor = self._open[parts[:depth]] if depth else self._root_fd
-        owned = False
+        owned = False  # The first descriptor belongs to the cache, and must stay open.
         for index in range(depth, len(parts)):
             try:
                 child = self._step(descriptor, parts, index, create=create)
             finally:
                 if owned:
                     os.close(descriptor)
-            descriptor, owned = child, True
+            descriptor = child
+            owned = True
         self._remember(parts, descriptor)
         return descriptor
 
@@ -105,6 +106,13 @@ class SafeRoot:
         for key in [key for key in self._open if key[: len(parts)] == parts]:
             os.close(self._open.pop(key))
 
+    def _open_depth(self, parts: tuple[str, ...]) -> int:
+        """Returns the depth of the nearest ancestor that is open. The root has depth 0."""
+        for depth in range(len(parts) - 1, 0, -1):
+            if parts[:depth] in self._open:
+                return depth
+        return 0
+
     def _remember(self, parts: tuple[str, ...], descriptor: int) -> None:
         if len(self._open) >= _CACHED_DIRECTORIES:
             oldest = next(iter(self._open))
@@ -123,6 +131,7 @@ class SafeRoot:
         except NotADirectoryError:
             if not (create and self._is_whiteout(descriptor, name)):
                 raise _refused(parts, index, "is not a directory") from None
+            # The layer deletes this path and then creates it again. The deleted content must not show through.
             os.unlink(name, dir_fd=descriptor)
             hides_below = True
         except OSError as error:

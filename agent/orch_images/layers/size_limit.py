@@ -80,7 +80,7 @@ class LayerLimit:
         room_bytes = self._limit_bytes
         seen: set[tuple[int, int]] = set()
         for status in itertools.chain(_walk(self._upper, None, 0), _deleted_files(self._pid, self._upper)):
-            if status.st_nlink != 1:
+            if status.st_nlink != 1:  # The file may have several names, or be deleted and open in several processes.
                 if (status.st_dev, status.st_ino) in seen:
                     continue
                 seen.add((status.st_dev, status.st_ino))

@@ -131,11 +131,13 @@ class LayerStore:
         present = self.get(chain_id)
         if present:
             return present
-        if parents and (base := self.get(parents[0])) and base.diff_id != base.chain_id:
+        base = self.get(parents[0]) if parents else None
+        if base and base.diff_id != base.chain_id:
             # The result depends on the lower layers, and other images with this chain ID would use it.
             raise ArchiveRefused(f"the image's first layer {parents[0]} is not a base layer; create the image again")
         below_bytes = sum(layer.size_bytes for layer in map(self.get, parents) if layer)
-        limits = replace(limits, unpacked_bytes=max(0, min(limits.unpacked_bytes, limits.image_bytes - below_bytes)))
+        room_bytes = min(limits.unpacked_bytes, limits.image_bytes - below_bytes)
+        limits = replace(limits, unpacked_bytes=max(0, room_bytes))
         stage = self.stage()
         try:
             tree = _new_tree(stage)
@@ -191,8 +193,9 @@ class LayerStore:
             diff_id = f"sha256:{packed.hexdigest()}"
             if self._repack:
                 return self._repacked(tree, diff_id, diff_id, ())
-            present = self.get(diff_id)
-            return present or self._commit(stage, Layer(diff_id, diff_id, unpacked.entries, unpacked.size_bytes))
+            if present := self.get(diff_id):
+                return present
+            return self._commit(stage, Layer(diff_id, diff_id, unpacked.entries, unpacked.size_bytes))
         finally:
             files.remove_tree(stage)
 

@@ -46,7 +46,8 @@ class TarRecorder:
         self._compressor = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
         self._left_bytes = max_bytes
         self._raw = bytearray()
-        self._contents = 0
+        #: The number of frames with file content so far. A preserved file has it in its name.
+        self._content_frames = 0
 
     def raw(self, data: bytes) -> None:
         """Records tar bytes that are not file content."""
@@ -61,12 +62,12 @@ class TarRecorder:
             location = "/".join(parts) + (f"\0{offset}" if offset else "")
             self._frame(bytes(self._raw), os.fsencode(location), size_bytes)
             self._raw.clear()
-            self._contents += 1
+            self._content_frames += 1
 
     def keep_replaced(self, parent: int, name: str, parts: tuple[str, ...]) -> None:
         """Preserves a file that a later entry with the same name is about to replace."""
         self._replaced.mkdir(mode=0o700, exist_ok=True)
-        preserved = self._replaced / f"{_key(os.fsencode('/'.join(parts)))}.{self._contents}"
+        preserved = self._replaced / f"{_key(os.fsencode('/'.join(parts)))}.{self._content_frames}"
         if preserved.exists():  # no content was written since, so this is a link and the original is already preserved
             os.unlink(name, dir_fd=parent)
         else:
@@ -106,7 +107,7 @@ def write_recorded(directory: Path, tree: Path, write: Write) -> None:
         StoreCorrupt: the record or one of the files has changed.
     """
     replaced = _replaced_files(directory / _REPLACED)
-    contents = 0
+    content_frames = 0
     try:
         with SafeRoot(str(tree)) as root:
             for raw, location, size_bytes in _frames(directory / _RECORD):
@@ -117,7 +118,7 @@ def write_recorded(directory: Path, tree: Path, write: Write) -> None:
                 key = _key(path)
                 positions = replaced.get(key, ())
                 # If the file was replaced later, its content is in the first copy preserved after this frame.
-                place = bisect.bisect_right(positions, contents)
+                place = bisect.bisect_right(positions, content_frames)
                 if place < len(positions):
                     descriptor = os.open(
                         directory / _REPLACED / f"{key}.{positions[place]}", os.O_RDONLY | os.O_CLOEXEC
@@ -129,7 +130,7 @@ def write_recorded(directory: Path, tree: Path, write: Write) -> None:
                 with os.fdopen(descriptor, "rb", buffering=0) as file:
                     file.seek(int(offset or 0))
                     _copy_bytes(file.read, size_bytes, write)
-                contents += 1
+                content_frames += 1
     except (zlib.error, gzip.BadGzipFile, EOFError, FileNotFoundError, ArchiveRefused) as error:
         raise StoreCorrupt(
             f"cannot reproduce the layer in {directory} ({error}); remove its image and pull or load it again"

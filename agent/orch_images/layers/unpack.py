@@ -1,9 +1,10 @@
 """Unpacks a tar stream into a directory, without letting any entry escape it.
 
-The rules are containerd's; docs/reference/images.md lists them. Symbolic links and `..` are resolved as if the
-directory were the
-root. Confinement does not depend on that resolution: the resolved path is opened component by component without
-following links (`SafeRoot`), and files are created exclusively.
+An archive is untrusted. It can create a link to `/etc`, and then write a file below that link. Symbolic links and `..`
+are therefore resolved as if the directory were the root. Confinement does not depend on that resolution: the resolved
+path is opened component by component without following links (`SafeRoot`), and files are created exclusively.
+
+The rules are containerd's; docs/reference/images.md lists them.
 
 With `whiteouts`, OCI whiteouts (image specification, layer.md) are converted to overlayfs whiteouts. Device nodes are
 skipped, because a task gets its devices from the runtime.
@@ -128,7 +129,7 @@ class Extractor:
         """Returns the components of a path after following every symbolic link but the last component."""
         parts = split_path(path, depth_max=self._limits.path_depth)
         if parts[:-1] in self._directories:
-            return parts
+            return parts  # The parent is known to be a real directory, so there is no link to follow.
         parent = "/".join(parts[:-1])
         # A directory hides whatever else a lower layer has there: a file, a link to one, or a loop.
         tree = self._tree if self._can_be_directory(parent) else MergedTree((self._target,))
@@ -208,7 +209,7 @@ class Extractor:
                 end = offset
                 while end < offset + len(data):
                     end += os.pwrite(descriptor, data[end - offset :], end)
-            if end < entry.size:
+            if end < entry.size:  # It ends with a hole.
                 os.ftruncate(descriptor, entry.size)
             _set_metadata(descriptor, entry)
             os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
@@ -218,16 +219,19 @@ class Extractor:
 
     def _directory(self, root: SafeRoot, entry: TarEntry, parts: _Parts) -> None:
         present = _status(root.directory(parts[:-1], create=False), parts[-1])
-        if present is None and not self._whiteouts and self._links_to_directory(parts):
+        is_added = present is None and not self._whiteouts
+        if is_added and self._links_to_directory(parts):
             return  # ADD of an archive with bin/ must not break the image's link /bin
-        if present and not stat.S_ISDIR(present.st_mode) and not is_whiteout(present):
+        replaces_file = present and not stat.S_ISDIR(present.st_mode) and not is_whiteout(present)
+        if replaces_file:
             self._delete(root, parts)
         _set_metadata(root.directory(parts, create=True), entry)
         self._directories[parts] = entry.mtime_ns
 
     def _links_to_directory(self, parts: _Parts) -> bool:
         with contextlib.suppress(PathProblem):
-            if self._lower and (link := self._visible(parts)) and link.is_symlink:
+            link = self._visible(parts) if self._lower else None
+            if link and link.is_symlink:
                 node = self._tree.lookup(link.path)
                 return node is not None and node.is_directory
         return False
@@ -235,12 +239,14 @@ class Extractor:
     def _hard_link(self, root: SafeRoot, entry: TarEntry, parts: _Parts, content: TarStream) -> None:
         source = self._resolve(entry.target)
         node = self._visible(source)
-        if (node is None and source in self._skipped_devices) or (node and node.is_special):
+        links_to_device = node.is_special if node else source in self._skipped_devices
+        if links_to_device:
             self._skip_device(root, entry, parts)
             return
         if node and source == parts:
             return  # GNU tar writes this for a file that is listed twice
-        if node is None or node.is_directory or source[: len(parts)] == parts:
+        would_remove_source = source[: len(parts)] == parts
+        if node is None or node.is_directory or would_remove_source:
             raise _refused(entry, f"it is a hard link to {entry.target[:200]!r}, which is not a file of the image")
         self._make_parents(root, source[:-1])
         if node.source != self._target + node.path:
@@ -259,7 +265,8 @@ class Extractor:
 
     def _skip_device(self, root: SafeRoot, entry: TarEntry, parts: _Parts) -> None:
         self._skipped_devices.add(parts)
-        if self._whiteouts and entry.kind is TarEntryKind.CHARACTER_DEVICE and entry.device == (0, 0):
+        is_overlay_whiteout = entry.kind is TarEntryKind.CHARACTER_DEVICE and entry.device == (0, 0)
+        if self._whiteouts and is_overlay_whiteout:
             _make_whiteout(self._clear(root, parts), parts[-1])
         else:
             self._delete(root, parts)
@@ -276,7 +283,7 @@ class Extractor:
         if name == OPAQUE_NAME:
             os.setxattr(parent, OPAQUE_XATTR, b"y")
         if name.startswith(_AUFS_PREFIX):
-            return
+            return  # These names are AUFS's own records, and do not stand for a deleted file.
         hidden = name.removeprefix(WHITEOUT_PREFIX)
         if hidden in ("", ".", ".."):
             raise ArchiveRefused(f"the layer has the malformed whiteout {name[:200]!r}; rebuild the image")
@@ -289,8 +296,9 @@ class Extractor:
 
     def _remove_aufs_directories(self, root: SafeRoot) -> None:
         """Removes AUFS directories such as `.wh..wh.plnk`. They were unpacked because hard links point into them."""
-        for parts in [parts for parts in self._directories if parts and parts[-1].startswith(_AUFS_PREFIX)]:
-            if parts in self._directories:
+        found = [parts for parts in self._directories if parts and parts[-1].startswith(_AUFS_PREFIX)]
+        for parts in found:
+            if parts in self._directories:  # It may have gone with an outer one.
                 self._clear(root, parts)
 
 

@@ -39,7 +39,7 @@ def parse(headers: Iterable[str]) -> list[Challenge]:
 
 def bearer(challenges: Iterable[Challenge]) -> Challenge | None:
     """Returns the first Bearer challenge that names a token server."""
-    return next(
-        (challenge for challenge in challenges if challenge.scheme == "bearer" and challenge.parameters.get("realm")),
-        None,
-    )
+    for challenge in challenges:
+        if challenge.scheme == "bearer" and challenge.parameters.get("realm"):
+            return challenge
+    return None

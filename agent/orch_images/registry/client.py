@@ -65,7 +65,7 @@ class RegistryClient:
         self._backoff = backoff or BusyBackoff()
         self._name = name
         self._endpoints = settings.endpoints(name.registry, with_mirrors=not pushes)
-        self._mirrors = sum(endpoint.registry != name.registry for endpoint in self._endpoints)
+        self._mirror_count = sum(endpoint.registry != name.registry for endpoint in self._endpoints)
         self._session = RegistrySession(name, find_credentials, pushes=pushes)
 
     def close(self) -> None:
@@ -82,7 +82,7 @@ class RegistryClient:
         def attempt(endpoint: RegistryEndpoint) -> None:
             release_response(self._session.request(endpoint, "GET", f"{endpoint.url}/v2/", {}, (HTTPStatus.OK,)))
 
-        self._with_retries(attempt, self._endpoints[self._mirrors :])
+        self._with_retries(attempt, self._endpoints[self._mirror_count :])
 
     def manifest(self, target: str) -> FetchedManifest:
         """Fetches a manifest or index by tag or digest.

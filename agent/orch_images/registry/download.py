@@ -107,6 +107,7 @@ class Downloads:
         removes its file, and two images with the same blobs in a different order would wait for each other.
         """
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
+            # The other pull may have finished and removed the file between the open and the lock.
             if _try_lock(file) and os.fstat(file.fileno()).st_nlink:
                 yield file, lambda: path.unlink(missing_ok=True)
                 return
@@ -124,7 +125,7 @@ class Downloads:
         file.seek(0)
         hashing = hashlib.sha256()
         received = 0
-        while received < blob.size_bytes and (data := file.read(min(CHUNK_BYTES, blob.size_bytes - received))):
+        while data := file.read(min(CHUNK_BYTES, blob.size_bytes - received)):
             hashing.update(data)
             received += len(data)
         progress(received)
@@ -135,9 +136,10 @@ class Downloads:
             try:
                 response, resumes = client.blob(blob, received)
                 try:
-                    if not resumes:
+                    if not resumes:  # The registry sends the whole blob.
                         progress(-received)
-                        hashing, received = hashlib.sha256(), 0
+                        hashing = hashlib.sha256()
+                        received = 0
                     file.seek(received)
                     _check_length(response, blob, received)
                     for data in iter_body(response, blob.size_bytes - received):
@@ -153,7 +155,9 @@ class Downloads:
             except (urllib3.exceptions.HTTPError, ConnectionError, TimeoutError, TooSlow) as error:
                 reason = error
             if received < blob.size_bytes:
-                failures = 0 if received > before and not isinstance(reason, TooSlow) else failures + 1
+                # A trickle is no progress: a registry could otherwise keep the pull alive with a few bytes at a time.
+                has_progressed = received > before and not isinstance(reason, TooSlow)
+                failures = 0 if has_progressed else failures + 1
                 if failures >= ATTEMPTS:
                     raise RegistryUnreachable(
                         f"cannot download {blob.digest[:19]}: {' '.join(str(reason).split())[:200]}, "

@@ -57,7 +57,8 @@ class Meter:
             done_bytes = min(self._done_bytes, self._transfer.total_bytes)
             is_complete = done_bytes == self._transfer.total_bytes
             is_due = is_complete or time.monotonic() >= self._due_s
-            if self._report is None or done_bytes == self._reported_bytes or not is_due:
+            has_news = is_due and done_bytes != self._reported_bytes
+            if self._report is None or not has_news:
                 return
             self._reported_bytes = done_bytes
             self._due_s = time.monotonic() + defaults.TRANSFER_PROGRESS_MS / 1000

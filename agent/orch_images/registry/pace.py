@@ -40,15 +40,21 @@ def iter_body(
     Raises:
         TooSlow: the transfer rate is too low.
     """
-    left, received, since_s = max_bytes, 0, now_s()
-    while left and (data := response.read1(min(CHUNK_BYTES, left))):
+    left = max_bytes
+    received = 0
+    since_s = now_s()
+    while left:
+        data = response.read1(min(CHUNK_BYTES, left))
+        if not data:
+            return
         left -= len(data)
         received += len(data)
         yield data
         if now_s() - since_s >= WINDOW_S:
             if received < WINDOW_BYTES_MIN:
                 raise TooSlow(f"only {received} bytes arrived in {WINDOW_S:g} s")
-            received, since_s = 0, now_s()
+            received = 0
+            since_s = now_s()
 
 
 def release_response(response: urllib3.BaseHTTPResponse) -> None:

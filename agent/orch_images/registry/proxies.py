@@ -39,8 +39,10 @@ def proxy_for(url: str, environment: Mapping[str, str]) -> HttpProxy | None:
         return None
     name = f"{target.scheme.upper()}_PROXY"
     value = variable(name)
-    host, port = target.host.strip("[]"), target.port or _DEFAULT_PORTS[target.scheme]
-    if not value or any(_matches(rule.strip(), host, port) for rule in variable("NO_PROXY").lower().split(",")):
+    host = target.host.strip("[]")
+    port = target.port or _DEFAULT_PORTS[target.scheme]
+    exceptions = variable("NO_PROXY").lower().split(",")
+    if not value or any(_matches(rule.strip(), host, port) for rule in exceptions):
         return None
     with suppress(ValueError):  # The parser's message would reveal the password.
         proxy = parse_url(value if "://" in value else f"http://{value}")

@@ -61,6 +61,7 @@ def describe(name: str, login: Login | None = None) -> tuple[Descriptor, list[Im
         if isinstance(top, Manifest):
             platforms = [read_config(client.document(top.config)).config.platform]
         else:
+            # An index lists its attestations under the platform "unknown".
             platforms = [entry.platform for entry in top.entries if entry.platform and entry.platform.os != "unknown"]
     return Descriptor(found.digest, len(found.raw), found.media_type), platforms
 
@@ -155,7 +156,8 @@ def _choose(client: RegistryClient, named: FetchedManifest, platform: str) -> _C
     def fetch(entry: Descriptor) -> bytes:
         raw = client.manifest(entry.digest).raw
         with suppress(manifests.NotAnImage):
-            if isinstance(nested := manifests.read(raw, entry.media_type), manifests.ImageIndex):
+            nested = manifests.read(raw, entry.media_type)
+            if isinstance(nested, manifests.ImageIndex):
                 indexes[raw] = nested
         return raw
 
@@ -241,17 +243,22 @@ class _LayerPuller:
         meter = Meter(Transfer(Phase.PULLING, reference.parse(self._name).registry, total_bytes), self._on_transfer)
         downloads: list[Future[_OpenDownload] | None] = []
         with ExitStack() as cleanup:
+            # These run in reverse: stop the running downloads, drop the queued ones, wait, and close their files.
             cleanup.callback(_abandon, downloads)
             pool = cleanup.enter_context(ThreadPoolExecutor(PARALLEL, thread_name_prefix="pull"))
             cleanup.callback(pool.shutdown, wait=False, cancel_futures=True)
             cleanup.callback(self._stop.set)
-            first_of: dict[str, str] = {}
-            for layer, _, chain_id in missing:
-                # A repeated blob is downloaded again later, because unpacking the first copy removes its file.
-                first_of.setdefault(layer.digest, chain_id)
-                downloads.append(pool.submit(self._enter, layer, meter) if first_of[layer.digest] == chain_id else None)
+            started: set[str] = set()
+            for layer, _, _ in missing:
+                if layer.digest in started:
+                    # A repeated blob is downloaded again later, because unpacking the first copy removes its file.
+                    downloads.append(None)
+                else:
+                    started.add(layer.digest)
+                    downloads.append(pool.submit(self._enter, layer, meter))
             for position, (layer, diff_id, chain_id) in enumerate(missing):
-                fetching, downloads[position] = downloads[position], None
+                fetching = downloads[position]
+                downloads[position] = None  # This loop closes it now, so `_abandon` must not.
                 fetched, file = fetching.result() if fetching is not None else self._enter(layer, meter)
                 with ExitStack() as leaving:
                     leaving.push(fetched.__exit__)
@@ -266,6 +273,7 @@ class _LayerPuller:
                 self._progress(f"{_short(layer)}: Pull complete")
 
     def _enter(self, layer: Descriptor, meter: Meter) -> _OpenDownload:
+        """Downloads a blob and leaves its context open, because another thread may be the one to unpack it."""
         fetched = self._downloads.fetched(self._client, layer, meter.add)
         file = fetched.__enter__()
         self._progress(f"{_short(layer)}: Download complete")
@@ -275,10 +283,12 @@ class _LayerPuller:
 def _abandon(downloads: list[Future[_OpenDownload] | None]) -> None:
     """Closes downloads that will not be unpacked. Their files are kept for the next pull."""
     for fetching in downloads:
-        if fetching is not None and not fetching.cancelled() and fetching.exception() is None:
-            stopped = PullStopped("the pull was stopped")
+        if fetching is None or fetching.cancelled():
+            continue
+        if fetching.exception() is None:
+            fetched, _ = fetching.result()
             with suppress(PullStopped):
-                fetching.result()[0].__exit__(PullStopped, stopped, None)
+                fetched.__exit__(PullStopped, PullStopped("the pull was stopped"), None)
 
 
 def _short(layer: Descriptor) -> str:

@@ -62,9 +62,8 @@ def push(
     try:
         progress(f"The push refers to repository [{target.name}]")
         with store.ingesting():
-            raw, kind = _BlobPusher(
-                target.registry, store, client, settings, progress, on_transfer=on_transfer
-            ).transfer(image)
+            pusher = _BlobPusher(target.registry, store, client, settings, progress, on_transfer=on_transfer)
+            raw, kind = pusher.transfer(image)
         client.push_manifest(target.tag, raw, kind)
         progress(f"{target.tag}: digest: {digests.of_bytes(raw)} size: {len(raw)}")
         on_pushed(Descriptor(digests.of_bytes(raw), len(raw), kind))
@@ -98,15 +97,16 @@ class _BlobPusher:
         config_raw = self._store.config_raw(image)
         if not self._client.has_blob(image.id):
             self._client.push_blob(image.id, config_raw, len(config_raw))
-        original = self._original(image)
-        known = original[1].layers if original else (None,) * len(image.chain_ids)
+        original_raw = self._store.manifest_raw(image)
+        original = _as_manifest(original_raw)
+        known = original.layers if original else (None,) * len(image.chain_ids)
         layers = [
             self._layer(chain_id, diff_id, original_blob)
             for chain_id, diff_id, original_blob in zip(image.chain_ids, image.diff_ids, known, strict=True)
         ]
-        if original and layers == list(original[1].layers):
-            kind = str(json.loads(original[0]).get("mediaType") or OCI_MANIFEST)
-            return original[0], kind
+        if original and layers == list(original.layers):
+            kind = str(json.loads(original_raw).get("mediaType") or OCI_MANIFEST)
+            return original_raw, kind
         config = Descriptor(image.id, len(config_raw), OCI_CONFIG)
         manifest = {
             "schemaVersion": 2,
@@ -115,12 +115,6 @@ class _BlobPusher:
             "layers": [_descriptor_json(layer) for layer in layers],
         }
         return json.dumps(manifest, separators=(",", ":")).encode(), OCI_MANIFEST
-
-    def _original(self, image: ImageInfo) -> tuple[bytes, Manifest] | None:
-        """Returns the image's original manifest, raw and parsed, or None if it has none."""
-        raw = self._store.manifest_raw(image)
-        found = manifests.read(raw, "") if raw else None
-        return (raw, found) if isinstance(found, Manifest) else None
 
     def _layer(self, chain_id: str, diff_id: str, original_blob: Descriptor | None) -> Descriptor:
         short = digests.hex_of(diff_id)[:12]
@@ -133,8 +127,10 @@ class _BlobPusher:
         if layer.gzip_digest and self._client.has_blob(layer.gzip_digest):
             self._progress(f"{short}: Layer already exists")
             return Descriptor(layer.gzip_digest, layer.gzip_bytes, _LAYER_TYPE)
-        if layer.origin and (reused := self._from_origin(layer, short)) is not None:
-            return reused
+        if layer.origin:
+            reused = self._from_origin(layer, short)
+            if reused is not None:
+                return reused
         with tempfile.TemporaryFile(dir=self._store.root / "staging") as file:
             descriptor = self._compress(layer, file, self._meter(Phase.COMPRESSING, short, layer.size_bytes))
             self._store.layers.update(replace(layer, gzip_digest=descriptor.digest, gzip_bytes=descriptor.size_bytes))
@@ -194,6 +190,12 @@ class _BlobPusher:
         if f"sha256:{plain.hexdigest()}" != layer.diff_id:
             raise changed_layer_error(layer.diff_id)
         return Descriptor(f"sha256:{compressed.hexdigest()}", file.tell(), _LAYER_TYPE)
+
+
+def _as_manifest(raw: bytes) -> Manifest | None:
+    """Parses an image's original manifest. An image that was created on a node has none."""
+    found = manifests.read(raw, "") if raw else None
+    return found if isinstance(found, Manifest) else None
 
 
 def _descriptor_json(descriptor: Descriptor) -> dict[str, object]:

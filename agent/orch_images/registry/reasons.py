@@ -32,6 +32,7 @@ def explain(url: str, error: BaseException) -> str:
 
 
 def _summary(error: BaseException) -> str:
+    """Shortens an error of urllib3, which quotes the system's reason as ``...: [Errno 111] Connection refused``."""
     message = str(getattr(error, "reason", None) or error)
     message = message.rpartition(": [Errno")[2].partition("] ")[2] or message
     return " ".join(message.split())[:200]

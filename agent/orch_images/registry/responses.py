@@ -45,10 +45,9 @@ def response_error(
         )
     after_s = retry_after_s(response.headers.get("Retry-After", ""))
     if response.status == HTTPStatus.TOO_MANY_REQUESTS:
+        wait = f"wait {after_s:g} s" if after_s else "wait"
         return RegistryBusy(
-            f"the registry {name.registry} is rate limiting this node{detail}; "
-            f"{f'wait {after_s:g} s' if after_s else 'wait'}, log in, or use a mirror",
-            after_s,
+            f"the registry {name.registry} is rate limiting this node{detail}; {wait}, log in, or use a mirror", after_s
         )
     if response.status in _HTTP_BUSY:
         return RegistryBusy(
@@ -62,7 +61,7 @@ def access_error(name: Reference, *, pushes: bool, has_credentials: bool) -> Reg
     """Returns the error for a denied request, with advice on how to log in."""
     verb = "write" if pushes else "read"
     log_in = f"orch login --cluster {name.registry}"
-    if not name.repository:
+    if not name.repository:  # Only the check of a login names no repository.
         return RegistryDenied(f"the registry {name.registry} rejected the user name or password; try again")
     if has_credentials:
         return RegistryDenied(

@@ -66,43 +66,33 @@ class RegistrySession:
         allow_truncated: bool = False,
     ) -> urllib3.BaseHTTPResponse:
         """Sends a request, authenticating if challenged. Raises unless the status is in `expected`."""
+
+        def send(to: RegistryEndpoint, address: str, authorization: str) -> tuple[urllib3.BaseHTTPResponse, str]:
+            all_headers = {**headers, **_authorization_header(authorization)}
+            return self._transport.send(to, method, address, all_headers, body=body, allow_truncated=allow_truncated)
+
         sent = self._authorization.get(endpoint.url, "")
-        response, final_url = self._transport.send(
-            endpoint,
-            method,
-            url,
-            {**headers, **_authorization_header(sent)},
-            body=body,
-            allow_truncated=allow_truncated,
-        )
+        response, final_url = send(endpoint, url, sent)
         if response.status == HTTPStatus.UNAUTHORIZED and is_same_origin(final_url, endpoint.url):
             release_response(response)
             sent = self._authenticate(endpoint, _challenges(response), stale=sent)
-            response, final_url = self._transport.send(
-                endpoint,
-                method,
-                url,
-                {**headers, **_authorization_header(sent)},
-                body=body,
-                allow_truncated=allow_truncated,
-            )
+            response, final_url = send(endpoint, url, sent)
         is_redirected = response.status == HTTPStatus.UNAUTHORIZED and not is_same_origin(final_url, endpoint.url)
-        if is_redirected and (bearer := challenges.bearer(_challenges(response))):
+        bearer = challenges.bearer(_challenges(response)) if is_redirected else None
+        if bearer:
             # A vanity domain redirects to the real registry. Use an anonymous token there, and never forward the
             # credentials.
             release_response(response)
             other = endpoint.referring_to(final_url)
             try:
-                authorization = _authorization_header(f"Bearer {self._token(other, bearer.parameters, None)}")
+                token = self._token(other, bearer.parameters, None)
             except NotInRegistry as error:
                 raise RegistryDenied(
                     f"the registry {self._name.registry} redirects to {urlsplit(final_url).netloc}, "
                     "which requires a login; logins are not forwarded, "
                     "so log in to that registry and use the image's name there"
                 ) from error
-            response, _ = self._transport.send(
-                other, method, final_url, {**headers, **authorization}, body=body, allow_truncated=allow_truncated
-            )
+            response, _ = send(other, final_url, f"Bearer {token}")
         if response.status in expected:
             return response
         try:
@@ -130,14 +120,12 @@ class RegistrySession:
         if known and known != stale:
             return known
         credentials = self._find_credentials(endpoint.registry)
-        if bearer := challenges.bearer(offered) or self._bearer.get(endpoint.url):
+        bearer = challenges.bearer(offered) or self._bearer.get(endpoint.url)
+        offers_basic = any(challenge.scheme == "basic" for challenge in offered)
+        if bearer:
             self._bearer[endpoint.url] = bearer
             header = f"Bearer {self._token(endpoint, bearer.parameters, credentials)}"
-        elif (
-            any(challenge.scheme == "basic" for challenge in offered)
-            and credentials is not None
-            and not credentials.identity_token
-        ):
+        elif offers_basic and credentials is not None and not credentials.identity_token:
             header = basic_authorization(credentials)
         else:
             raise access_error(self._name, pushes=self._pushes, has_credentials=credentials is not None)
@@ -152,37 +140,7 @@ class RegistrySession:
             raise RegistryError(
                 f"the registry {self._name.registry} specifies the unsafe token URL {realm[:200]!r}; refusing to use it"
             )
-        actions = "pull,push" if self._pushes else "pull"
-        scopes = [f"repository:{self._name.repository}:{actions}"] if self._name.repository else []
-        scopes += [f"repository:{self.mount_source}:pull"] if self.mount_source else []
-        # A proxy may use another name for the repository, which appears only in its challenge.
-        if self._name.repository:
-            scopes += [scope for scope in challenge.get("scope", "").split() if scope not in scopes]
-        fields = [("service", challenge["service"])] if challenge.get("service") else []
-        fields += [("scope", scope) for scope in scopes]
-        headers: dict[str, str] = {}
-        if credentials is not None and credentials.identity_token:
-            body = urlencode(
-                [
-                    ("service", challenge.get("service", "")),
-                    ("scope", " ".join(scopes)),
-                    ("grant_type", "refresh_token"),
-                    ("client_id", "orch"),
-                    ("refresh_token", credentials.identity_token),
-                ]
-            )
-            headers["Content-Type"] = "application/x-www-form-urlencoded"
-            response, _ = self._transport.send(
-                endpoint, "POST", realm, headers, body=body.encode(), allow_truncated=False
-            )
-        else:
-            if credentials is not None:
-                headers["Authorization"] = basic_authorization(credentials)
-                fields.append(("account", credentials.username))
-            query = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
-            response, _ = self._transport.send(
-                endpoint.referring_to(realm), "GET", query, headers, body=None, allow_truncated=False
-            )
+        response = self._request_token(endpoint, realm, challenge, credentials)
         try:
             if response.status in REDIRECT_STATUSES:
                 raise RegistryError(
@@ -197,9 +155,51 @@ class RegistrySession:
             token = None
         finally:
             release_response(response)
+        # The token becomes a header, so it must not contain a line break.
         if not isinstance(token, str) or not token.isprintable() or not token.isascii():
             raise RegistryError(f"{urlsplit(realm).netloc} returned no token for {self._name.name}; try again later")
         return token
+
+    def _request_token(
+        self, endpoint: RegistryEndpoint, realm: str, challenge: Mapping[str, str], credentials: Credentials | None
+    ) -> urllib3.BaseHTTPResponse:
+        service = challenge.get("service", "")
+        scopes = self._scopes(challenge)
+        if credentials is not None and credentials.identity_token:
+            # An identity token is a refresh token of OAuth 2, which is exchanged in a POST (oauth.md).
+            form = {
+                "service": service,
+                "scope": " ".join(scopes),
+                "grant_type": "refresh_token",
+                "client_id": "orch",
+                "refresh_token": credentials.identity_token,
+            }
+            headers = {"Content-Type": "application/x-www-form-urlencoded"}
+            body = urlencode(form).encode()
+            response, _ = self._transport.send(endpoint, "POST", realm, headers, body=body, allow_truncated=False)
+            return response
+        fields = [("service", service)] if service else []
+        fields += [("scope", scope) for scope in scopes]
+        headers = {}
+        if credentials is not None:
+            headers["Authorization"] = basic_authorization(credentials)
+            fields.append(("account", credentials.username))
+        url = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
+        # The transport sends credentials only to an endpoint's own host, and the token server may be another.
+        token_server = endpoint.referring_to(realm)
+        response, _ = self._transport.send(token_server, "GET", url, headers, body=None, allow_truncated=False)
+        return response
+
+    def _scopes(self, challenge: Mapping[str, str]) -> list[str]:
+        """Returns the access to ask for. The check of a login names no repository, and needs none."""
+        actions = "pull,push" if self._pushes else "pull"
+        scopes = [f"repository:{self._name.repository}:{actions}"] if self._name.repository else []
+        if self.mount_source:
+            scopes.append(f"repository:{self.mount_source}:pull")
+        # A proxy may use another name for the repository, which appears only in its challenge.
+        if self._name.repository:
+            scopes += [scope for scope in challenge.get("scope", "").split() if scope not in scopes]
+        return scopes
 
 
 def _challenges(response: urllib3.BaseHTTPResponse) -> list[challenges.Challenge]:

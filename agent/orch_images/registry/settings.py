@@ -83,10 +83,11 @@ class Settings:
         """
         configured = self.registries.get(registry, RegistrySettings())
         found: list[RegistryEndpoint] = []
-        for mirror in configured.mirrors if with_mirrors else ():
-            host = urlsplit(mirror).netloc
-            own = self.registries.get(host, RegistrySettings())
-            found.append(RegistryEndpoint(mirror.rstrip("/"), not own.insecure, own.ca, host, own.allow_local))
+        if with_mirrors:
+            for mirror in configured.mirrors:
+                host = urlsplit(mirror).netloc
+                own = self.registries.get(host, RegistrySettings())
+                found.append(RegistryEndpoint(mirror.rstrip("/"), not own.insecure, own.ca, host, own.allow_local))
         host = _HOSTS.get(registry, registry)
         insecure = configured.insecure or is_loopback(registry)
         found.append(RegistryEndpoint(f"https://{host}", not insecure, configured.ca, registry, configured.allow_local))
@@ -128,16 +129,22 @@ def _host(path: Path, name: object) -> str:
 def _registry(path: Path, name: str, value: object) -> RegistrySettings:
     if not isinstance(value, dict) or not set(value) <= _KEYS:
         raise _invalid(path, f"{name} may only have the keys {', '.join(sorted(_KEYS))}")
-    mirrors, insecure, authority = value.get("mirrors", []), value.get("insecure", False), value.get("ca", "")
-    urls = isinstance(mirrors, list) and all(
-        isinstance(url, str) and urlsplit(url).scheme in ("https", "http") and urlsplit(url).netloc for url in mirrors
-    )
-    if not urls:
+    mirrors = value.get("mirrors", [])
+    if not isinstance(mirrors, list) or not all(map(_is_http_url, mirrors)):
         raise _invalid(path, f"mirrors of {name} is not a list of https:// addresses")
+    insecure = value.get("insecure", False)
+    authority = value.get("ca", "")
     allow_local = value.get("allow_local", False)
     if not isinstance(insecure, bool) or not isinstance(allow_local, bool) or not isinstance(authority, str):
         raise _invalid(path, f"{name}: allow_local and insecure must be true or false, and ca must be a file name")
     return RegistrySettings(tuple(mirrors), insecure, authority, allow_local)
+
+
+def _is_http_url(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    url = urlsplit(value)
+    return url.scheme in ("https", "http") and bool(url.netloc)
 
 
 def _invalid(path: Path, reason: str) -> SettingsInvalid:

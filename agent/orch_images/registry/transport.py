@@ -109,17 +109,21 @@ class RegistryTransport:
         if proxy := proxy_for(url, os.environ):
             self._check_proxied(endpoint, url)
             return _open(self._pools_for(endpoint, proxy), method, url, headers, **options)
-        target, origin = parse_url(url), _origin(url)
-        headers = {**headers, "Host": origin[1]}
+        target = parse_url(url)
+        origin = _origin(url)
+        _, host = origin
+        headers = {**headers, "Host": host}  # The connection is made to an address, and does not know the name.
         reached = self._reached.get(origin)
-        failure: Exception = self._refusal(url)
-        for address in sorted(addresses.resolve(target.host or ""), key=lambda address: address != reached):
+        failure: Exception = self._refusal(url)  # This stands if no address is permitted.
+        last_reached_first = sorted(addresses.resolve(target.host or ""), key=lambda address: address != reached)
+        for address in last_reached_first:
             is_restricted = not endpoint.allow_local and addresses.is_node_only(address)
             if is_restricted and not is_same_origin(url, endpoint.own_url):
                 continue
             pool = self._pool_at(endpoint, url, address)
+            needs_proof = is_restricted and address != reached
             try:
-                if is_restricted and address != reached and not self._is_registry(pool, endpoint, origin[1]):
+                if needs_proof and not self._is_registry(pool, endpoint, host):
                     raise RegistryError(
                         f"{target.netloc} is on the node itself and does not answer like a registry; check the port, "
                         f"or set allow_local: true for {endpoint.registry} in {reasons.SETTINGS}"
@@ -134,7 +138,8 @@ class RegistryTransport:
 
     def _is_registry(self, pool: urllib3.HTTPConnectionPool, endpoint: RegistryEndpoint, host: str) -> bool:
         """Returns whether a server implements the registry API. Nothing else about its answers leaves this method."""
-        base, limit_bytes = f"{urlsplit(endpoint.own_url).path}/v2/", DEFAULT_ARCHIVE_LIMITS.document_bytes
+        base = f"{urlsplit(endpoint.own_url).path}/v2/"
+        limit_bytes = DEFAULT_ARCHIVE_LIMITS.document_bytes
         try:
             with closing(_open(pool, "GET", base, {"Host": host})) as response:
                 if _VERSION_HEADER in response.headers:

@@ -26,9 +26,14 @@ _MAGIC_BYTES = 10
 #: A faster gzip, from the optional `fast` extra.
 _igzip: Any = importlib.import_module("isal.igzip") if importlib.util.find_spec("isal") else None
 _FAILURES: tuple[type[BaseException], ...] = (
-    *(EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error, zstandard.ZstdError),
-    *(() if _igzip is None else (_igzip.isal_zlib.error,)),
+    EOFError,
+    gzip.BadGzipFile,
+    lzma.LZMAError,
+    zlib.error,
+    zstandard.ZstdError,
 )
+if _igzip is not None:
+    _FAILURES += (_igzip.isal_zlib.error,)
 
 
 class _Decoder(Protocol):
@@ -54,6 +59,7 @@ class _DecoderReader:
         while True:
             data = b""
             if self._decoder.eof:
+                # xz allows zeros between streams and after the last one.
                 data = self._decoder.unused_data.lstrip(b"\0") or self._source.read(CHUNK_BYTES).lstrip(b"\0")
                 if not data:
                     return b""

@@ -39,14 +39,18 @@ class ReadAhead:
             if isinstance(found, BaseException):
                 self._at_end = True
                 raise found
-            self._chunk, self._at_end = found, not found
+            self._chunk = found
+            self._at_end = not found
         taken, self._chunk = self._chunk[:size], self._chunk[size:]
         return taken
 
     def _run(self) -> None:
         try:
-            while self._put(chunk := self._source.read(CHUNK_BYTES)) and chunk:
-                pass
+            while True:
+                chunk = self._source.read(CHUNK_BYTES)
+                is_wanted = self._put(chunk)  # The empty chunk is queued too: it tells the reader of the end.
+                if not is_wanted or not chunk:
+                    return
         except BaseException as error:
             self._put(error)
 

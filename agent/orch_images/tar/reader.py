@@ -23,11 +23,37 @@ _TIME_MAX_S = 2**63 // 10**9
 _SPARSE_MAP = "GNU.sparse.map"
 _GNU_NUMBER_BYTES = 12
 XATTR_PREFIX = "SCHILY.xattr."
+_ACL_KEYS = {"access": "SCHILY.acl.access", "default": "SCHILY.acl.default"}
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 #: tar fills up its last record, which has 10 KiB by default and a few MiB at most on tapes.
 _MAX_PADDING_BYTES = 2 << 20
 #: `docker build` appends a Dockerfile from outside the context under this name, and then sends no end marker.
 _ADDED_DOCKERFILE = re.compile(r"\.dockerfile\.[0-9a-f]{20}")
+
+# The fields of a header.
+_NAME = slice(0, 100)
+_MODE = slice(100, 108)
+_UID = slice(108, 116)
+_GID = slice(116, 124)
+_SIZE = slice(124, 136)
+_MTIME = slice(136, 148)
+_CHECKSUM = slice(148, 156)
+_TYPE_FLAG = slice(156, 157)
+_LINK_TARGET = slice(157, 257)
+_MAGIC = slice(257, 263)
+_DEVICE_MAJOR = slice(329, 337)
+_DEVICE_MINOR = slice(337, 345)
+_NAME_PREFIX = slice(345, 500)
+_GNU_MAP = slice(386, 482)
+_GNU_REAL_SIZE = slice(483, 495)
+#: The part of a further block that continues `_GNU_MAP`. The byte after either says whether another block follows.
+_GNU_MORE_MAP = slice(0, 504)
+
+# The type flags of headers that describe other entries.
+_PAX = b"x"
+_PAX_GLOBAL = b"g"
+_LONG_NAME = b"L"
+_LONG_TARGET = b"K"
 
 
 class TarEntryKind(enum.Enum):
@@ -129,30 +155,33 @@ class TarStream:
         long_target: bytes | None = None
         while True:
             self._skip_content()
-            if self._padding and not self._exactly(self._padding) and not self._strict:
-                return  # it ends with the last byte of a file
+            if self._padding:
+                ends_with_file = not self._exactly(self._padding)
+                if ends_with_file and not self._strict:
+                    return
             self._padding = 0
             header = self._header()
             if header is None:
                 if pax or long_name is not None or long_target is not None:
                     raise _malformed("it ends after an extended header")
                 return
-            flag = header[156:157]
-            if flag in b"xgLK" and flag != b"":
+            flag = header[_TYPE_FLAG]
+            if flag in (_PAX, _PAX_GLOBAL, _LONG_NAME, _LONG_TARGET):
                 body = self._extended(header)
-                if flag == b"x":
+                if flag == _PAX:
                     pax = _pax_records(body)
-                elif flag == b"L":
-                    long_name = body.partition(b"\0")[0]
-                elif flag == b"K":  # global headers are ignored, as in containerd
-                    long_target = body.partition(b"\0")[0]
-                continue
+                elif flag == _LONG_NAME:
+                    long_name = _text(body)
+                elif flag == _LONG_TARGET:
+                    long_target = _text(body)
+                continue  # Global headers are ignored, as in containerd.
             entry = self._entry(header, pax, long_name, long_target)
             if _ADDED_DOCKERFILE.fullmatch(entry.name) and not self._strict:
                 self._needs_end_marker = False
             self._content_left = entry.size
             self._padding = -entry.size % BLOCK_BYTES
-            if entry.kind is TarEntryKind.FILE and (flag == b"S" or _SPARSE_MAP in pax or "GNU.sparse.major" in pax):
+            is_sparse = flag == b"S" or _SPARSE_MAP in pax or "GNU.sparse.major" in pax
+            if entry.kind is TarEntryKind.FILE and is_sparse:
                 entry = self._sparse_entry(entry, header, pax)
             pax, long_name, long_target = {}, None, None
             yield entry
@@ -240,7 +269,8 @@ class TarStream:
         """Reads the padding after the end marker, so that it is included in the digest."""
         padding_bytes = 0
         while True:
-            self._rest(rest := self._buffer[self._position :])
+            rest = self._buffer[self._position :]
+            self._rest(rest)
             padding_bytes += len(rest)
             if not self._has_digest and padding_bytes > _MAX_PADDING_BYTES:
                 raise _malformed("it ends in megabytes of zeros, like a copy that was interrupted")
@@ -251,7 +281,7 @@ class TarStream:
                 return
 
     def _extended(self, header: bytes) -> bytes:
-        size = _number(header[124:136], "size")
+        size = _number(header[_SIZE], "size")
         if size > self._limits.extended_header_bytes:
             raise LimitExceeded(
                 f"an extended header of the archive has {size} bytes, more than {self._limits.extended_header_bytes}; "
@@ -265,14 +295,16 @@ class TarStream:
     def _sparse_entry(self, entry: TarEntry, header: bytes, pax: Mapping[str, bytes]) -> TarEntry:
         """Reads the map of a sparse file in the old GNU format or in pax format 0.0, 0.1 or 1.0."""
         self._map_bytes = 0
-        size = _pax_int(pax, "GNU.sparse.size", _pax_int(pax, "GNU.sparse.realsize", entry.size, _SIZE_MAX), _SIZE_MAX)
-        if header[156:157] == b"S":
-            size = _number(header[483:495], "size")
-            numbers, continues = _gnu_map(header[386:482]), header[482]
+        size = _pax_int(pax, "GNU.sparse.realsize", entry.size, _SIZE_MAX)  # format 1.0
+        size = _pax_int(pax, "GNU.sparse.size", size, _SIZE_MAX)  # formats 0.0 and 0.1
+        if header[_TYPE_FLAG] == b"S":
+            size = _number(header[_GNU_REAL_SIZE], "size")
+            numbers = _gnu_map(header[_GNU_MAP])
+            continues = header[_GNU_MAP.stop]
             while continues:
                 block = self._map_block()
-                numbers += _gnu_map(block[:504])
-                continues = block[504]
+                numbers += _gnu_map(block[_GNU_MORE_MAP])
+                continues = block[_GNU_MORE_MAP.stop]
         elif pax.get("GNU.sparse.major") == b"1":
             numbers = sparse.read_inline_map(self._map_block)
             self._content_left -= self._map_bytes
@@ -294,35 +326,35 @@ class TarStream:
     def _entry(
         self, header: bytes, pax: Mapping[str, bytes], long_name: bytes | None, long_target: bytes | None
     ) -> TarEntry:
-        flag = header[156:157]
+        flag = header[_TYPE_FLAG]
         if flag not in _KINDS:
             raise ArchiveRefused(
                 f"the archive has an entry of the unknown type {flag!r}; create it with tar --format=posix"
             )
         raw_name = pax.get("GNU.sparse.name") or pax.get("path") or long_name or _ustar_name(header)
-        raw_target = pax.get("linkpath") or long_target or _text(header[157:257])
+        raw_target = pax.get("linkpath") or long_target or _text(header[_LINK_TARGET])
         kind = _KINDS[flag]
         if kind is TarEntryKind.FILE and raw_name.endswith(b"/") and flag != b"7":
             kind = TarEntryKind.DIRECTORY  # pre-ustar archives mark directories this way
-        size = _pax_int(pax, "size", _number(header[124:136], "size"), _SIZE_MAX)
+        size = _pax_int(pax, "size", _number(header[_SIZE], "size"), _SIZE_MAX)
         for raw in (raw_name, raw_target):
             if b"\0" in raw or len(raw) > self._limits.path_bytes:
                 raise _malformed(f"a path is longer than {self._limits.path_bytes} bytes or holds a zero byte")
         device = (0, 0)
         if kind in (TarEntryKind.CHARACTER_DEVICE, TarEntryKind.BLOCK_DEVICE):
-            device = (_number(header[329:337], "device"), _number(header[337:345], "device"))
+            device = (_number(header[_DEVICE_MAJOR], "device"), _number(header[_DEVICE_MINOR], "device"))
         return TarEntry(
             name=_decode(raw_name),
             kind=kind,
-            mode=_number(header[100:108], "mode") & 0o7777,
-            uid=_pax_int(pax, "uid", _number(header[108:116], "uid"), _ID_MAX),
-            gid=_pax_int(pax, "gid", _number(header[116:124], "gid"), _ID_MAX),
+            mode=_number(header[_MODE], "mode") & 0o7777,
+            uid=_pax_int(pax, "uid", _number(header[_UID], "uid"), _ID_MAX),
+            gid=_pax_int(pax, "gid", _number(header[_GID], "gid"), _ID_MAX),
             size=size if kind is TarEntryKind.FILE else 0,
             mtime_ns=_mtime_ns(header, pax, exact=self._strict),
             target=_decode(raw_target),
             device=device,
             extents=(sparse.Extent(0, size),) if kind is TarEntryKind.FILE else (),
-            acls={kind: pax[key] for kind in ("access", "default") if (key := f"SCHILY.acl.{kind}") in pax},
+            acls={name: pax[key] for name, key in _ACL_KEYS.items() if key in pax},
             xattrs={
                 key.removeprefix(XATTR_PREFIX): value for key, value in pax.items() if key.startswith(XATTR_PREFIX)
             },
@@ -331,7 +363,7 @@ class TarStream:
 
 def is_header(block: bytes) -> bool:
     """Returns whether the first block of a file is a tar header, even a damaged one."""
-    if block[257:].startswith((b"ustar\0", b"ustar  \0")):
+    if block[_MAGIC.start :].startswith((b"ustar\0", b"ustar  \0")):
         return True
     if len(block) < BLOCK_BYTES:
         return False
@@ -355,15 +387,15 @@ def _text(raw: bytes) -> bytes:
 
 
 def _ustar_name(header: bytes) -> bytes:
-    name = _text(header[:100])
+    name = _text(header[_NAME])
     # GNU's older format has other fields where POSIX ustar has the prefix.
-    prefix = _text(header[345:500]) if header[257:263] == b"ustar\0" else b""
+    prefix = _text(header[_NAME_PREFIX]) if header[_MAGIC] == b"ustar\0" else b""
     return prefix + b"/" + name if prefix else name
 
 
 def _check_sum(block: bytes) -> None:
-    stored = _number(block[148:156], "checksum")
-    blank = block[:148] + b" " * 8 + block[156:]
+    stored = _number(block[_CHECKSUM], "checksum")
+    blank = block[: _CHECKSUM.start] + b" " * 8 + block[_CHECKSUM.stop :]
     if stored == sum(blank.replace(b"\0", b"")):
         return
     # Some old writers summed signed characters.
@@ -375,7 +407,7 @@ def _number(raw: bytes, what: str) -> int:
     """Parses an octal field, or GNU's base-256 form if the first bit is set."""
     if raw[0] & 0x80:
         value = int.from_bytes(bytes([raw[0] & 0x7F]) + raw[1:], "big")
-        if raw[0] & 0x40:
+        if raw[0] & 0x40:  # It is negative, in two's complement.
             value -= 1 << (8 * len(raw) - 1)
     else:
         digits = raw.strip(b" \0").partition(b"\0")[0].strip()
@@ -406,7 +438,8 @@ def _pax_records(body: bytes) -> dict[str, bytes]:
         end = start + int(digits)
         record = body[start + len(digits) + 1 : end]
         key, equals, value = record.partition(b"=")
-        if end > len(body) or not record.endswith(b"\n") or not equals or not key:
+        is_complete = end <= len(body) and record.endswith(b"\n") and equals and key
+        if not is_complete:
             raise _malformed("a pax record is truncated")
         records[_decode(key)] = value[:-1]
         if key in (b"GNU.sparse.offset", b"GNU.sparse.numbytes"):  # format 0.0 repeats these keys
@@ -433,9 +466,11 @@ def _pax_int(pax: Mapping[str, bytes], key: str, otherwise: int, maximum: int) -
 def _mtime_ns(header: bytes, pax: Mapping[str, bytes], *, exact: bool) -> int:
     raw = pax.get("mtime")
     try:
-        seconds = Decimal(raw.decode("ascii")) if raw else Decimal(_number(header[136:148], "mtime"))
+        seconds = Decimal(raw.decode("ascii")) if raw else Decimal(_number(header[_MTIME], "mtime"))
     except (InvalidOperation, UnicodeDecodeError):
         raise _malformed("a pax record's mtime is not a number") from None
     if not seconds.is_finite() or seconds.copy_abs() >= 2**63:
         raise _malformed("an entry's time is out of range")
-    return int(seconds * 1_000_000_000) if exact or abs(seconds) <= _TIME_MAX_S else 0  # as in containerd
+    if not exact and abs(seconds) > _TIME_MAX_S:
+        return 0  # Its nanoseconds do not fit into 64 bits. containerd resets such a time too.
+    return int(seconds * 1_000_000_000)

@@ -32,10 +32,13 @@ def encode_header(entry: TarEntry, *, escapes_xattrs: bool = True) -> bytes:
 
     With `escapes_xattrs`, `%` and `=` in the names of attributes are escaped as in GNU tar. Layers have no such rule.
     """
-    name, target = os.fsencode(entry.name), os.fsencode(entry.target)
-    name += b"/" if entry.kind is TarEntryKind.DIRECTORY else b""
-    records: dict[str, bytes] = {}
-    stored_bytes, sparse_map = sum(extent.size for extent in entry.extents), b""
+    name = os.fsencode(entry.name)
+    if entry.kind is TarEntryKind.DIRECTORY:
+        name += b"/"
+    target = os.fsencode(entry.target)
+    records: dict[str, bytes] = {}  # for what does not fit into a ustar header
+    stored_bytes = sum(extent.size for extent in entry.extents)
+    sparse_map = b""
     if stored_bytes < entry.size:
         # GNU tar takes the file's size from the end of the last extent.
         pairs = [b"%d\n%d\n" % (extent.offset, extent.size) for extent in entry.extents] + [b"%d\n0\n" % entry.size]
@@ -44,7 +47,10 @@ def encode_header(entry: TarEntry, *, escapes_xattrs: bool = True) -> bytes:
         records = {"GNU.sparse.major": b"1", "GNU.sparse.minor": b"0", "GNU.sparse.name": name}
         records["GNU.sparse.realsize"] = b"%d" % entry.size
         name = (b"./GNUSparseFile.0/" + name.rpartition(b"/")[2])[:_NAME_BYTES]
-    records |= {key: text for key, text in (("path", name), ("linkpath", target)) if len(text) > _NAME_BYTES}
+    if len(name) > _NAME_BYTES:
+        records["path"] = name
+    if len(target) > _NAME_BYTES:
+        records["linkpath"] = target
     numbers = []
     for key, value, digits in (
         ("uid", entry.uid, 7),
@@ -52,25 +58,32 @@ def encode_header(entry: TarEntry, *, escapes_xattrs: bool = True) -> bytes:
         ("size", stored_bytes + len(sparse_map), 11),
         ("mtime", entry.mtime_ns // 10**9, 11),
     ):
-        numbers.append(value if 0 <= value < 8**digits else 0)
-        if numbers[-1] != value:
+        if 0 <= value < 8**digits:
+            numbers.append(value)
+        else:
+            numbers.append(0)
             records[key] = b"%d" % value
     if entry.mtime_ns % 10**9:
-        records["mtime"] = b"%s%d.%09d" % (b"-" * (entry.mtime_ns < 0), *divmod(abs(entry.mtime_ns), 10**9))
+        sign = b"-" if entry.mtime_ns < 0 else b""
+        seconds, nanoseconds = divmod(abs(entry.mtime_ns), 10**9)
+        records["mtime"] = b"%s%d.%09d" % (sign, seconds, nanoseconds)
     for key, item in entry.xattrs.items():
-        records[XATTR_PREFIX + (key.replace("%", "%25").replace("=", "%3D") if escapes_xattrs else key)] = item
+        spelled = key.replace("%", "%25").replace("=", "%3D") if escapes_xattrs else key
+        records[XATTR_PREFIX + spelled] = item
     header = _block(name, _FLAGS[entry.kind], (entry.mode, *numbers), target, entry.device)
     return _extended_header(records) + header + sparse_map
 
 
 def _extended_header(records: Mapping[str, bytes]) -> bytes:
+    if not records:
+        return b""
     lines = []
     for key, value in records.items():
         line = b" %s=%s\n" % (os.fsencode(key), value)
         length = len(line) + len(str(len(line)))
         lines.append(b"%d%s" % (len(line) + len(str(length)), line))  # the length counts its own digits
     body = b"".join(lines)
-    return body and _block(b"./PaxHeader", b"x", (0o644, 0, 0, len(body), 0)) + body + padding(len(body))
+    return _block(b"./PaxHeader", b"x", (0o644, 0, 0, len(body), 0)) + body + padding(len(body))
 
 
 def _block(
@@ -79,6 +92,8 @@ def _block(
     """Returns a ustar header. `numbers` are the mode, owner, group, size and time."""
     start = name[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0") + b"%07o\0%07o\0%07o\0%011o\0%011o\0" % numbers
     end = flag + target[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0") + b"ustar\x0000" + bytes(64)
-    end += b"%07o\0%07o\0" % device if flag in b"34" else b""
+    is_device = flag in b"34"
+    if is_device:
+        end += b"%07o\0%07o\0" % device
     checksum = sum((start + b" " * 8 + end).replace(b"\0", b""))
     return (start + b"%06o\0 " % checksum + end).ljust(BLOCK_BYTES, b"\0")
