@@ -64,7 +64,9 @@ def processes_in_cgroups(cgroup: str) -> Iterator[ProcessId]:
                 pids = Path(directory, "cgroup.procs").read_text(encoding="ascii").split()
             except OSError:
                 continue
-            yield from (identity for pid in pids if (identity := identify(int(pid))) is not None)
+            for pid in pids:
+                if identity := identify(int(pid)):
+                    yield identity
 
 
 def remove_cgroups(cgroup: str) -> list[Path]:

@@ -87,15 +87,20 @@ async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
 async def add_worker(playground: PlaygroundRecord, node: NodeLayout, manager: NodeLayout) -> None:
     """Joins a node through a manager, and waits until it is ready. Other nodes may be down. Raises as `bootstrap`."""
     async with connect(str(manager.manager_socket)) as client:
-        await _join(node, playground.daemons[node.hostname], manager, (await client.cluster.join_tokens()).worker)
+        tokens = await client.cluster.join_tokens()
+        await _join(node, playground.daemons[node.hostname], manager, tokens.worker)
         deadline = time.monotonic() + _READY_TIMEOUT_S
-        while not any(
-            each.description.hostname == node.hostname and each.status.state == objects_pb2.NODE_STATE_READY
-            for each in await client.nodes.list()
-        ):
+        while not await _is_ready(node, client):
             if time.monotonic() > deadline:
                 raise daemon.start_error(node, f"it was not ready within {_READY_TIMEOUT_S:g} s")
             await asyncio.sleep(_POLL_S)
+
+
+async def _is_ready(node: NodeLayout, client: Client) -> bool:
+    return any(
+        each.description.hostname == node.hostname and each.status.state == objects_pb2.NODE_STATE_READY
+        for each in await client.nodes.list()
+    )
 
 
 def no_manager_error(name: str, further_advice: str = "") -> FailedPrecondition:

@@ -17,6 +17,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 if sys.platform != "win32":
@@ -68,7 +69,7 @@ class DelayQueue:
         """Queues a frame, or drops it if the queue is full."""
         if len(self._waiting) < MAX_FRAMES:
             due_s = now_s + self._delay_s + self._jitter_s * self._rng.random()
-            self._last_due_s = max(due_s, self._last_due_s)
+            self._last_due_s = max(due_s, self._last_due_s)  # Jitter must not reorder frames.
             self._waiting.append((self._last_due_s, frame))
 
     def send_due(self, now_s: float) -> None:
@@ -111,14 +112,13 @@ def serve(nodes: dict[str, tuple[float, float]]) -> None:
     rng = random.Random()  # noqa: S311 - not used for security
     poll = select.epoll()
     inputs: dict[int, tuple[Callable[[], bytes], DelayQueue]] = {}
-    sockets: list[socket.socket] = []
     for port, (delay_s, jitter_s) in nodes.items():
-        tap, link = open_tap(tap_name(port)), open_packet_socket(port)
-        sockets.append(link)
-        outward = DelayQueue(lambda frame, tap=tap: os.write(tap, frame), delay_s, jitter_s, rng)  # type: ignore[misc]
+        tap = open_tap(tap_name(port))
+        link = open_packet_socket(port)
+        outward = DelayQueue(partial(os.write, tap), delay_s, jitter_s, rng)
         inward = DelayQueue(link.send, delay_s, jitter_s, rng)
-        inputs[link.fileno()] = (lambda link=link: link.recv(_MAX_FRAME_BYTES), outward)  # type: ignore[misc]
-        inputs[tap] = (lambda tap=tap: os.read(tap, _MAX_FRAME_BYTES), inward)  # type: ignore[misc]
+        inputs[link.fileno()] = (partial(link.recv, _MAX_FRAME_BYTES), outward)
+        inputs[tap] = (partial(os.read, tap, _MAX_FRAME_BYTES), inward)
     for number in inputs:
         poll.register(number, select.EPOLLIN)
     print("ready", flush=True)

@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from socket import socket
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
 from orch_playground import record
 from orch_playground.layout import Layout
@@ -17,13 +17,19 @@ from orch_support.interpreter import PYTHON_MODULE
 Name = Literal["page", "routes"]
 
 
+class _Running(NamedTuple):
+    identity: ProcessId
+    port: int
+
+
 def start(layout: Layout, name: Name, command: Sequence[str], listening: socket | None = None) -> None:
     """Starts a process, with a listening socket as its standard input if there is one. Needs `record.lock`."""
     stdin = listening.fileno() if listening else subprocess.DEVNULL
     with (layout.state_root / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(command, stdin=stdin, stdout=log, stderr=log, cwd="/", start_new_session=True)
     if identity := identify(process.pid):
-        text = f"{identity.pid} {identity.start_time} {listening.getsockname()[1] if listening else 0}"
+        number = listening.getsockname()[1] if listening else 0
+        text = f"{identity.pid} {identity.start_time} {number}"
         (layout.run_root / name).write_text(text, encoding="ascii")
 
 
@@ -38,19 +44,21 @@ def follow_routes(layout: Layout) -> None:
 
 def port(layout: Layout, name: Name) -> int:
     """Returns the port of a process's socket, or 0 if it is not running."""
-    return running[1] if (running := _running(layout, name)) else 0
+    running = _running(layout, name)
+    return running.port if running else 0
 
 
 def stop_all(layout: Layout) -> None:
     """Kills the processes."""
     for name in get_args(Name):
         if running := _running(layout, name):
-            running[0].kill()
+            running.identity.kill()
 
 
-def _running(layout: Layout, name: Name) -> tuple[ProcessId, int] | None:
+def _running(layout: Layout, name: Name) -> _Running | None:
     with suppress(FileNotFoundError, ValueError):
         pid, start_time, number = map(int, (layout.run_root / name).read_text(encoding="ascii").split())
-        if (identity := ProcessId(pid, start_time)).is_alive():
-            return identity, number
+        identity = ProcessId(pid, start_time)
+        if identity.is_alive():
+            return _Running(identity, number)
     return None

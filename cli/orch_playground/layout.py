@@ -34,7 +34,8 @@ def selected_name() -> str:
 
 def check_room(subnet: IPv4Network, node_count: int) -> None:
     """Raises `InvalidArgument` if a subnet is too small for that many nodes."""
-    if node_count > (room := subnet.num_addresses // 4):
+    room = subnet.num_addresses // 4
+    if node_count > room:
         raise InvalidArgument(
             f"cannot start {node_count} nodes", f"{subnet} has room for {room}", "use --subnet with orch playground up"
         )
@@ -221,7 +222,9 @@ class Layout:
     @property
     def etcd_members(self) -> tuple[NodeLayout, ...]:
         """Every member of etcd, in order."""
-        return tuple(self._host(number, is_etcd=True) for number in range(1, _ETCD_MEMBERS + 1) if self.has_etcd)
+        if not self.has_etcd:
+            return ()
+        return tuple(self._host(number, is_etcd=True) for number in range(1, _ETCD_MEMBERS + 1))
 
     @property
     def hosts(self) -> tuple[NodeLayout, ...]:

@@ -36,6 +36,7 @@ def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool, on
     try:
         network.check_free(layout)
     except OrchError:
+        # What is in the way was there before, so this must not call `down`.
         layout.record.unlink()
         layout.state_root.rmdir()
         raise
@@ -45,7 +46,8 @@ def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool, on
             etcd.create_certificates(layout)
         for node in layout.hosts:
             network.create_node(layout, node)
-            make_disks = make_disks and _try_create_disk(node)
+            if make_disks:
+                make_disks = _try_create_disk(node)
             daemon.start(playground, node)
         host_process.follow_routes(layout)
         asyncio.run(cluster.wait_for_etcd(playground))
@@ -76,18 +78,18 @@ def add(name: str, *, join: bool) -> NodeLayout:
     with record.lock(playground.layout):
         layout = record.load(name).layout  # another command may have added a node meanwhile
         check_room(layout.subnet, layout.node_count + 1)
-        playground = replace(playground, layout=(layout := replace(layout, node_count=layout.node_count + 1)))
+        layout = replace(layout, node_count=layout.node_count + 1)
+        playground = replace(playground, layout=layout)
         playground.save()
         node = layout.nodes[-1]
         if layout.nodes[0].disk_image.exists():
             _try_create_disk(node)
     try:
         power.start(playground, node)
-        asyncio.run(
-            cluster.add_worker(playground, node, manager[0])
-            if manager
-            else cluster.wait_for_daemons(playground, [node])
-        )
+        if manager:
+            asyncio.run(cluster.add_worker(playground, node, manager[0]))
+        else:
+            asyncio.run(cluster.wait_for_daemons(playground, [node]))
     except OrchError:
         print(*daemon.log_tails(node), sep="\n", file=sys.stderr)
         raise

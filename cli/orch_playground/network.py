@@ -211,6 +211,7 @@ def _claim_forwarding(layout: Layout) -> None:
         before, users = _read_state(file)
         _write_state(file, before, sorted({*users, layout.name}))
         if before == "0":
+            # The host did not forward before, and must not become a router for its other networks.
             tools.run("nft", "-f", "-", stdin=_forward_rules(layout))
         _FORWARD.write_text("1", encoding="ascii")
 

@@ -32,7 +32,8 @@ def playground_of(manager_socket: str) -> Layout | None:
 def start(layout: Layout) -> str:
     """Starts the page in the background unless it is running, and returns its address."""
     with record.lock(layout):
-        if not (port := host_process.port(layout, "page")):
+        port = host_process.port(layout, "page")
+        if not port:
             command = page_command("--sockets", *(str(node.manager_socket) for node in layout.nodes))
             with socket.create_server(("127.0.0.1", 0)) as listening:
                 port = listening.getsockname()[1]

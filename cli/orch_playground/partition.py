@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, permutations, product
+from itertools import permutations, product
 from typing import Final
 
 from orch import InvalidArgument
@@ -89,8 +89,10 @@ def apply(layout: Layout, cuts: Cuts) -> None:
     text = f"flush set bridge {_TABLE} cut\n"
     if cuts:
         # A node's frames arrive on its own port, or on its TAP device if they are delayed.
-        pairs = (product(*((name, tap_name(name)) for name in pair)) for pair in sorted(cuts))
-        elements = ", ".join(f'"{source}" . "{target}"' for source, target in chain.from_iterable(pairs))
+        pairs: list[tuple[str, str]] = []
+        for source, target in sorted(cuts):
+            pairs += product((source, tap_name(source)), (target, tap_name(target)))
+        elements = ", ".join(f'"{source}" . "{target}"' for source, target in pairs)
         text += f"add element bridge {_TABLE} cut {{ {elements} }}\n"
     tools.inside(layout.switch_path, "nft", "-f", "-", stdin=text)
 

@@ -101,7 +101,8 @@ def send(playground: PlaygroundRecord, node: NodeLayout, part: str, number: sign
         FailedPrecondition: The component is not running.
         Internal: Cleanup failed.
     """
-    if part != WHOLE_NODE and (part == ETCD) != node.is_etcd:
+    has_part = part in (WHOLE_NODE, ETCD) if node.is_etcd else part != ETCD
+    if not has_part:
         raise InvalidArgument(f"cannot signal {part} of {node.hostname}", "it has no such process", "omit --part")
     victims = processes_of_part(node, part)
     if not victims:
@@ -129,6 +130,7 @@ def send(playground: PlaygroundRecord, node: NodeLayout, part: str, number: sign
 
 def _shut_down(node: NodeLayout) -> None:
     """Does what systemd does: lets orchd stop the tasks, then sends SIGTERM to the remaining processes."""
+    # A node that was paused could not react to the signals below.
     _signal_repeatedly(node, WHOLE_NODE, signal.SIGCONT, ProcessId.is_stopped)
     for identity in processes_of_part(node, DAEMON):
         identity.send(signal.SIGPWR)

@@ -63,7 +63,8 @@ def _send_signal(proc_directory: int, number: int) -> None:
 def identify(pid: int) -> ProcessId | None:
     """Returns the identity of the running process with this PID, or None."""
     fields = _stat(pid)
-    return None if not fields or fields[0] in {b"Z", b"X"} else ProcessId(pid, int(fields[19]))
+    has_exited = not fields or fields[0] in {b"Z", b"X"}
+    return None if has_exited else ProcessId(pid, int(fields[19]))
 
 
 def _state(pid: int) -> bytes:
@@ -72,6 +73,7 @@ def _state(pid: int) -> bytes:
 
 
 def _stat(pid: int) -> list[bytes]:
+    """Returns the fields after the command's name, which can itself contain spaces and parentheses."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
@@ -88,7 +90,7 @@ def all_pids() -> Iterator[int]:
 
 def in_network_namespace(*namespaces: Path) -> list[ProcessId]:
     """Returns the processes in the given network namespaces, skipping paths that do not exist."""
-    inodes = {identity for path in namespaces if (identity := _inode(path)) is not None}
+    inodes = {inode for inode in map(_inode, namespaces) if inode is not None}
     if not inodes:
         return []
     return _identities(pid for pid in all_pids() if _inode(Path(f"/proc/{pid}/ns/net")) in inodes)
@@ -124,7 +126,7 @@ def with_directory_option(*directories: Path) -> list[ProcessId]:
 
 
 def _identities(pids: Iterable[int]) -> list[ProcessId]:
-    return [identity for pid in pids if (identity := identify(pid)) is not None]
+    return [identity for identity in map(identify, pids) if identity is not None]
 
 
 def kill_until_gone(find: Callable[[], Iterable[ProcessId]], timeout_s: float) -> list[ProcessId]:

@@ -152,6 +152,7 @@ def load_or_guess(name: str) -> PlaygroundRecord:
     try:
         return _parse(name, path)
     except (OSError, FailedPrecondition):
+        # Assume that there was an etcd: removing members that never existed does no harm.
         layout = Layout(name, DEFAULT_SUBNET, _guess_node_count(name), has_etcd=True)
         return PlaygroundRecord(layout, managers=1, show_metrics=False, share_images=False)
 

@@ -69,7 +69,8 @@ async def _forward(run_root: Path) -> None:
         for family, address in _loopback_addresses():
             for port in _PORTS:
                 sock = stack.enter_context(socket.create_server((address, port), family=family))
-                stack.callback((await asyncio.start_server(partial(_relay, addresses), sock=sock)).close)
+                server = await asyncio.start_server(partial(_relay, addresses), sock=sock)
+                stack.callback(server.close)
         (run_root / FORWARDING_FILE).touch()
         stack.callback((run_root / FORWARDING_FILE).unlink)
         while _has_routes(run_root):

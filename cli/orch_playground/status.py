@@ -19,30 +19,19 @@ _NOTHING: Final = "-"
 async def rows(playground: PlaygroundRecord) -> list[tuple[str, ...]]:
     """Returns one row per node and member of etcd, using short timeouts for unresponsive daemons."""
     nodes = playground.layout.nodes
-    manager, *infos = await asyncio.gather(
-        cluster.find_responsive_manager(playground), *(daemon.info(node) for node in nodes)
-    )
-    assert manager is None or isinstance(manager, tuple)
+    node_infos = (daemon.info(node) for node in nodes)
+    manager, infos = await asyncio.gather(cluster.find_responsive_manager(playground), asyncio.gather(*node_infos))
     members = {member.id: member for member in manager[1]} if manager is not None else None
     active_faults = faults.load(playground.layout)
     delayed = {node: str(delay) for node, delay in active_faults.delays.items()}
     if delayed and not delays.is_delay_line_running(playground.layout):
         delayed = dict.fromkeys(delayed, "cut off because its delay line died; run heal")
-    etcd_rows = await asyncio.gather(
-        *(
-            asyncio.to_thread(_etcd_row, playground.layout, member, _network(member, active_faults.cuts, delayed))
-            for member in playground.layout.etcd_members
-        )
-    )
-    return [
-        _row(
-            node,
-            info if isinstance(info, daemon_pb2.NodeInfoResponse) else None,
-            members,
-            _network(node, active_faults.cuts, delayed),
-        )
-        for node, info in zip(nodes, infos, strict=True)
-    ] + etcd_rows
+    layout = playground.layout
+    networks = {host: _network(host, active_faults.cuts, delayed) for host in layout.hosts}
+    etcd_queries = (asyncio.to_thread(_etcd_row, layout, member, networks[member]) for member in layout.etcd_members)
+    etcd_rows = await asyncio.gather(*etcd_queries)
+    node_rows = [_row(node, info, members, networks[node]) for node, info in zip(nodes, infos, strict=True)]
+    return node_rows + etcd_rows
 
 
 def _etcd_row(layout: Layout, member: NodeLayout, network_state: str) -> tuple[str, ...]:
@@ -68,10 +57,8 @@ def _row(
 def _network(node: NodeLayout, cuts: partition.Cuts, delayed: dict[str, str]) -> str:
     if not node.namespace_path.exists():
         return _NOTHING
-    return (
-        "; ".join(part for part in (partition.describe(cuts, node.hostname), delayed.get(node.hostname, "")) if part)
-        or "ok"
-    )
+    problems = (partition.describe(cuts, node.hostname), delayed.get(node.hostname, ""))
+    return "; ".join(filter(None, problems)) or "ok"
 
 
 def _daemon(node: NodeLayout) -> str:

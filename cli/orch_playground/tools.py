@@ -46,8 +46,10 @@ def find(tool: str) -> str:
 def scripts_directory() -> Path:
     """Returns the directory that holds `orch` and `orchd` of this installation."""
     user = [sysconfig.get_path("scripts", "posix_user")] if site.ENABLE_USER_SITE else []
-    candidates = map(Path, [*user, sysconfig.get_path("scripts")])
-    return next((directory for directory in candidates if (directory / "orchd").exists()), Path(sys.executable).parent)
+    for directory in map(Path, [*user, sysconfig.get_path("scripts")]):
+        if (directory / "orchd").exists():
+            return directory
+    return Path(sys.executable).parent
 
 
 def run(*command: str, stdin: str = "") -> None:
