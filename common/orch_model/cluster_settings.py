@@ -29,6 +29,17 @@ def _is_certificate_bundle(pem: bytes) -> bool:
     return b"PRIVATE KEY" not in pem
 
 
+def _is_address_range(text: str) -> bool:
+    # ipaddress also accepts a netmask, and an IPv6 zone with almost any text.
+    if not re.fullmatch(r"[0-9a-fA-F:.]+(/[0-9]+)?", text):
+        return False
+    try:
+        ipaddress.ip_network(text)
+    except ValueError:
+        return False
+    return True
+
+
 def _ingress_problems(config: IngressConfig) -> Iterator[str]:
     if not re.fullmatch(rf"|{ACME_OFF}|https://[-\w.:\[\]]+(/[!-~]*)?", config.acme_directory, re.ASCII):
         yield f"the ACME directory {config.acme_directory!r} is neither an https:// URL nor {ACME_OFF}"
@@ -37,9 +48,7 @@ def _ingress_problems(config: IngressConfig) -> Iterator[str]:
     if config.acme_email and not re.fullmatch(r"[-\w.+']+@[-\w]+(\.[-\w]+)+", config.acme_email, re.ASCII):
         yield f"{config.acme_email!r} is not a valid email address"
     for text in config.trusted_proxies:
-        try:
-            ipaddress.ip_network(text if re.fullmatch(r"[0-9a-fA-F:.]+(/[0-9]+)?", text) else "")
-        except ValueError:
+        if not _is_address_range(text):
             yield f"the trusted proxy {text!r} is not an address or a range such as 192.0.2.0/24"
     for text in config.constraints:
         try:

@@ -96,7 +96,9 @@ def _relies_on_team(task: Task) -> bool:
         return False
     access = socket_access(task.spec.container)
     binds = (mount for mount in task.spec.container.mounts if mount.type == MOUNT_TYPE_BIND)
-    return not all(map(is_api_socket, binds)) or (access is not None and not access.team)
+    mounts_directory = not all(map(is_api_socket, binds))
+    socket_states_no_team = access is not None and not access.team
+    return mounts_directory or socket_states_no_team
 
 
 #: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
@@ -107,7 +109,10 @@ _FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = (
 
 def required_protocol(task: Task) -> tuple[int, str]:
     """Returns the lowest agent protocol version that can run a task, and the feature that requires it."""
-    return next(((version, name) for version, name, is_used in _FEATURES if is_used(task)), (0, ""))
+    for version, name, is_used in _FEATURES:
+        if is_used(task):
+            return version, name
+    return 0, ""
 
 
 def is_older_than(engine: EngineDescription, protocol_version: int) -> bool:

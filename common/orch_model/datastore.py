@@ -49,13 +49,15 @@ def checked_spec(spec: DatastoreSpec) -> DatastoreSpec:
 def _checked_endpoint(text: str) -> str:
     try:
         url = urlsplit(text.strip())
-        host, port = url.hostname or "", url.port or defaults.ETCD_PORT
+        host = url.hostname or ""
+        port = url.port or defaults.ETCD_PORT
     except ValueError:
         pass
     else:
         has_extras = url.path.strip("/") or url.query or url.fragment or "@" in url.netloc
         if url.scheme in ("http", "https") and _HOST.fullmatch(host) and not has_extras:
-            return f"{url.scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+            bracketed = f"[{host}]" if ":" in host else host
+            return f"{url.scheme}://{bracketed}:{port}"
     shown = text.rpartition("@")[2]  # without a password
     raise InvalidDatastore(
         _WHAT,

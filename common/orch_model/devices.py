@@ -43,15 +43,19 @@ def parse_request(
     """
     if count and ids:
         raise ValueError("a count cannot be combined with device IDs: remove one of them")
-    if driver == "cdi" or (ids and not driver and all(map(is_qualified, ids))):
-        if not ids or not all(map(is_qualified, ids)):
+    has_qualified_ids = bool(ids) and all(map(is_qualified, ids))
+    if driver == "cdi" or (not driver and has_qualified_ids):
+        if not has_qualified_ids:
             raise ValueError("the driver cdi needs device IDs of the form vendor.com/class=name")
         return [DeviceRequest(kind=kind, names=[name]) for kind, _, name in (each.partition("=") for each in ids)]
     kind = GPU_DRIVERS.get(driver, driver)
     if kind and not KIND.fullmatch(kind):
         raise ValueError(f"the driver {driver!r} is unknown: use nvidia, amd, cdi, or a kind such as vendor.com/class")
-    if not kind and (other := [each for each in capabilities if each not in _GPU_CAPABILITIES]):
-        raise ValueError(f"the capability {other[0]!r} is unknown: use gpu, or set the driver to the kind of device")
+    if not kind:
+        for each in capabilities:
+            if each not in _GPU_CAPABILITIES:
+                advice = "use gpu, or set the driver to the kind of device"
+                raise ValueError(f"the capability {each!r} is unknown: {advice}")
     request = DeviceRequest(kind=kind, count=count) if count > 0 else DeviceRequest(kind=kind, names=ids or [ALL])
     if problem := request_problem(request):
         raise ValueError(problem)
@@ -64,8 +68,10 @@ def request_problem(request: DeviceRequest) -> str:
         return f"{request.kind!r} is not a valid kind of device: write vendor.com/class"
     if bool(request.count) == bool(request.names):
         return "a request for devices needs either a count or names"
-    invalid = (name for name in request.names if not NAME.fullmatch(name))
-    return next((f"{name!r} is not a valid device ID: use one that `orch node inspect` lists" for name in invalid), "")
+    for name in request.names:
+        if not NAME.fullmatch(name):
+            return f"{name!r} is not a valid device ID: use one that `orch node inspect` lists"
+    return ""
 
 
 def claim(
@@ -87,10 +93,12 @@ def claim(
         for name in (f"{kind}={each}" for each in dict.fromkeys(request.names)):
             if name not in devices and name != f"{kind}={ALL}":
                 return [], f"no device {name}"
-            for device in [devices[name]] if name in devices else devices.values():
+            # A specification need not define "all" itself.
+            meant = [devices[name]] if name in devices else devices.values()
+            for device in meant:
                 if not busy.isdisjoint(device.hardware):
                     return [], f"{name} in use"
-                if not held.issuperset(device.hardware):
+                if not held.issuperset(device.hardware):  # The task may already have it under another name.
                     picked[device.name] = device
                     held.update(device.hardware)
         free = _distinct(devices.values(), busy | held)
@@ -110,7 +118,10 @@ def hardware_of(devices: Iterable[Device]) -> set[str]:
 
 def _gpu_kind(offered: Iterable[Device]) -> str:
     kinds = sorted(filter(is_gpu, {device.name.partition("=")[0] for device in offered}))
-    return next((kind for kind in (*GPU_DRIVERS.values(), *kinds) if kind in kinds), "")
+    for preferred in GPU_DRIVERS.values():
+        if preferred in kinds:
+            return preferred
+    return kinds[0] if kinds else ""
 
 
 def _distinct(devices: Iterable[Device], busy: set[str]) -> list[Device]:

@@ -52,22 +52,29 @@ _PLATITUDES: Final = ("ready to start", "started", "finished")
 
 def describe_event(event: ClusterEvent) -> str:
     """Returns the rest of a sentence that starts with `event.object_name`, such as "version 4 deployed by eve"."""
-    text, version = _PHRASES.get(event.action, event.action), event.attributes.get("version")
+    text = _PHRASES.get(event.action, event.action)
     if event.kind == types.OBJECT_KIND_SERVICE and event.action.startswith("run "):
         return " ".join(event.reason.split())  # it names the run and its outcome
     if event.kind == types.OBJECT_KIND_STACK and event.action not in ("removed", "faulted", "fault cleared"):
-        text = f"version {version} {text}"
-    if event.kind == types.OBJECT_KIND_TASK and (node := event.attributes.get("node_name")):
+        text = f"version {event.attributes.get('version')} {text}"
+    node = event.attributes.get("node_name")
+    if event.kind == types.OBJECT_KIND_TASK and node:
         text += f" {'to' if event.action == 'assigned' else 'on'} {node}"
     if event.author:
         text += f" by {event.author}"
     reason = " ".join(event.reason.split())
-    return f"{text}: {reason}" if reason not in text and reason not in _PLATITUDES else text
+    return text if _adds_nothing(reason, text) else f"{text}: {reason}"
+
+
+def _adds_nothing(reason: str, sentence: str) -> bool:
+    """Compares wording, because stored events and the nodes of 0.1.0 give a task's message only as text."""
+    return reason in sentence or reason in _PLATITUDES
 
 
 def failure_text(task: Task) -> str:
     """Says how a task ended, such as ``exit code 3``."""
-    status, exit_code = task.status, task.status.container.exit_code
+    status = task.status
+    exit_code = status.container.exit_code
     if status.reason == types.FAILURE_REASON_OOM:
         limit = task.spec.resources.limits.memory_bytes
         return f"out of memory (its limit is {as_size(limit)})" if limit else "out of memory"
@@ -82,9 +89,12 @@ def failure_text(task: Task) -> str:
 
 def event_labels(labels: Mapping[str, str]) -> dict[str, str]:
     """Returns the labels that fit into an event. An object's may take a megabyte."""
-    kept, left_bytes = {}, defaults.EVENT_LABELS_BYTES
-    for size_bytes, key in sorted((len(f"{key}={value}".encode()), key) for key, value in labels.items()):
-        if (left_bytes := left_bytes - size_bytes) >= 0:
+    kept = {}
+    left_bytes = defaults.EVENT_LABELS_BYTES
+    shortest_first = sorted((len(f"{key}={value}".encode()), key) for key, value in labels.items())
+    for size_bytes, key in shortest_first:
+        left_bytes -= size_bytes
+        if left_bytes >= 0:
             kept[key] = labels[key]
     return kept
 
@@ -95,8 +105,12 @@ def container_event(task: Task, status: types.TaskStatus, action: str, time_unix
     event.time_unix_ns = time_unix_ms * 10**6
     event.stack = task.service_labels.get(NAMESPACE_LABEL, "") if task.stack_id else ""
     brief = event.task
-    brief.id, brief.slot, brief.node_id, brief.status.state = task.id, task.slot, task.node_id, status.state
-    brief.service_id, brief.service_name = task.service_id, task.service_name
+    brief.id = task.id
+    brief.slot = task.slot
+    brief.node_id = task.node_id
+    brief.status.state = status.state
+    brief.service_id = task.service_id
+    brief.service_name = task.service_name
     brief.service_labels.update(event_labels(task.service_labels))
     brief.spec.container.image = task.spec.container.image
     brief.spec.container.labels.update(event_labels(task.spec.container.labels))

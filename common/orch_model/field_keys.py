@@ -28,4 +28,6 @@ def with_key(path: str, field: Any) -> str:
         key: str = options.Extensions[options_pb2.key]
     else:
         key = _COMMON.get(field.name, _UNIT.sub("", field.name))
-    return key[1:] if key.startswith("/") else ".".join(filter(None, (path, key)))
+    if key.startswith("/"):
+        return key[1:]  # A stack file nests this field elsewhere than the spec does.
+    return ".".join(filter(None, (path, key)))

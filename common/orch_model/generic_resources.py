@@ -92,7 +92,9 @@ def claim(
         return None
     free.sort(key=lambda resource: resource.named not in required)
     if any(resource.named for resource in offers):
-        return free[:count] if len(free) - sum(resource.discrete for resource in held) >= count else None
+        # Tasks may still hold a count from the time when the node offered this kind without names.
+        held_unnamed = sum(resource.discrete for resource in held)
+        return free[:count] if len(free) - held_unnamed >= count else None
     if _amount(offers) - _amount(held) < count:
         return None
     return [GenericResource(kind=kind, discrete=count)] if count else []
@@ -102,10 +104,13 @@ def are_free(
     assigned: Iterable[GenericResource], offered: Sequence[GenericResource], taken: Sequence[GenericResource]
 ) -> bool:
     """Returns whether a task can keep exactly these resources alongside those that other tasks have `taken`."""
-    return all(
-        resource not in taken if resource.named else claim(resource.kind, resource.discrete, offered, taken) is not None
-        for resource in assigned
-    )
+    for resource in assigned:
+        if resource.named:
+            if resource in taken:
+                return False
+        elif claim(resource.kind, resource.discrete, offered, taken) is None:
+            return False
+    return True
 
 
 def values_by_kind(resources: Iterable[GenericResource]) -> dict[str, str]:

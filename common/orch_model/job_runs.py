@@ -35,13 +35,16 @@ def set_result(run: JobRun, slots: Iterable[JobSlot]) -> None:
     if not slots:
         run.outcome, run.reason = objects.RUN_OUTCOME_FAILED, "no node is eligible"
         return
-    attempts = (failed[0] if failed else slots[-1]).attempts
-    task = next((each for each in reversed(attempts) if _has_ended_itself(each)), attempts[-1])
+    deciding = failed[0] if failed else slots[-1]
+    # An attempt that was stopped, or has not run yet, does not show what went wrong.
+    ended = [attempt for attempt in deciding.attempts if _has_ended_itself(attempt)]
+    task = ended[-1] if ended else deciding.attempts[-1]
     run.outcome = objects.RUN_OUTCOME_FAILED if failed else objects.RUN_OUTCOME_SUCCEEDED
-    run.task_id, run.reason = task.id, failure_text(task)[:_REASON_LENGTH] if failed else ""
+    run.task_id = task.id
+    run.reason = failure_text(task)[:_REASON_LENGTH] if failed else ""
     if failed and len(slots) > 1:
         run.reason = f"{len(failed)} of {len(slots)} tasks failed: {run.reason}"
-    if task.status.container.finished_at_unix_ms or not failed:
+    if task.status.container.finished_at_unix_ms or not failed:  # A container that never exited has no exit code.
         run.exit_code = task.status.container.exit_code
 
 
@@ -55,7 +58,8 @@ def job_runs(service: Service, tasks: Sequence[Task]) -> list[JobRun]:
         return list(service.job_status.runs)
     runs = []
     for number in sorted({service.spec_version, *(task.spec_version for task in tasks)}):
-        own, is_current = [task for task in tasks if task.spec_version == number], number == service.spec_version
+        own = [task for task in tasks if task.spec_version == number]
+        is_current = number == service.spec_version
         slots = current_run(Service(spec_version=number), own).values()
         started_ms = min((task.meta.created_at_unix_ms for task in own), default=0)
         run = JobRun(number=number, started_at_unix_ms=started_ms, reason=service.wait.message if is_current else "")
@@ -64,7 +68,8 @@ def job_runs(service: Service, tasks: Sequence[Task]) -> list[JobRun]:
         if slots and (is_over or not is_current):
             set_result(run, slots)
             run.duration_ms = max(0, max(task.status.timestamp_unix_ms for task in own) - started_ms)
-            if not all(any(map(_has_ended_itself, slot.attempts)) for slot in slots) and not is_current:
+            all_slots_ended = all(any(map(_has_ended_itself, slot.attempts)) for slot in slots)
+            if not all_slots_ended and not is_current:
                 run.outcome, run.reason = objects.RUN_OUTCOME_REPLACED, "a new run has started"
         if slots or (is_current and desired_tasks(service) != 0):
             runs.append(run)
@@ -84,8 +89,10 @@ def outcome_word(run: JobRun) -> str:
 def describe_run(run: JobRun) -> str:
     """Returns a sentence such as "run 4 failed: exit code 1"."""
     if run.number:
-        verb = {"running": "is running", "replaced": "was replaced"}.get(outcome_word(run), outcome_word(run))
-        return f"run {run.number} {verb}" + (run.reason and f": {run.reason}")
+        verbs = {objects.RUN_OUTCOME_RUNNING: "is running", objects.RUN_OUTCOME_REPLACED: "was replaced"}
+        sentence = f"run {run.number} {verbs.get(run.outcome, outcome_word(run))}"
+        return f"{sentence}: {run.reason}" if run.reason else sentence
+    # Runs that never started have no number, and one record can stand for several.
     first, last = utc_minute(run.due_unix_ms), utc_minute(run.last_due_unix_ms)
     subject = f"run of {first} was" if first == last else f"runs from {first} to {last} were"
     return f"{subject} {outcome_word(run)}: {run.reason}"
@@ -104,8 +111,11 @@ def next_run(service: Service) -> str:
 def describe_schedule(service: Service) -> str:
     """Says when a scheduled job runs next."""
     status = service.job_status
-    subject = "next run is " if status.queued_due_unix_ms else "next run at " if status.next_due_unix_ms else ""
-    return subject + next_run(service)
+    if status.queued_due_unix_ms:
+        return "next run is queued"
+    if status.next_due_unix_ms:
+        return f"next run at {next_run(service)}"
+    return next_run(service)
 
 
 def describe_cron(service: Service) -> str:

@@ -25,4 +25,5 @@ def is_obsolete(item: Secret | Config) -> bool:
 
 def is_listed(item: Secret | Config) -> bool:
     """Returns False for replaced or removed objects that await deletion, and for logins that await conversion."""
-    return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
+    is_old_login = isinstance(item, Secret) and item.spec.registry
+    return not is_obsolete(item) and not is_old_login

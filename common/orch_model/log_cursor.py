@@ -45,12 +45,17 @@ class LogCursor:
         """Records a line. Returns False if it was shown before."""
         if not line.task_id:
             return True
-        key, at_ns = (line.task_id, line.stream), line.timestamp_unix_ns
+        key = (line.task_id, line.stream)
+        at_ns = line.timestamp_unix_ns
         if key in self._to_skip:
-            last_ns, count = self._to_skip.pop(key)
-            if at_ns < last_ns or (at_ns == last_ns and count):
-                self._to_skip[key] = last_ns, count - (at_ns == last_ns)
+            last_ns, count = self._to_skip[key]
+            if at_ns < last_ns:
                 return False
+            # Several lines can share a timestamp, and the outage may have come between them.
+            if at_ns == last_ns and count:
+                self._to_skip[key] = (last_ns, count - 1)
+                return False
+            del self._to_skip[key]
         last_ns, count = self._shown.get(key, (0, 0))
-        self._shown[key] = at_ns, count + 1 if at_ns == last_ns else 1
+        self._shown[key] = (at_ns, count + 1) if at_ns == last_ns else (at_ns, 1)
         return True

@@ -12,6 +12,7 @@ All matches of the best rank are returned. The caller refuses the reference if t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar
 
 from orch_model.services.modes import is_standalone, slot_of
@@ -22,7 +23,14 @@ from orch_proto.types_pb2 import TASK_STATE_RUNNING
 _Item = TypeVar("_Item")
 #: The shortest ID prefix where short names are accepted too. A name such as "db" too often starts a random ID.
 SHORTEST_PREFIX: Final = 4
-_NO_MATCH: Final = 3
+
+
+class _Rank(IntEnum):
+    """How well a reference matches, numbered as above."""
+
+    FULL_ID = 1
+    FULL_NAME = 2
+    SHORT_NAME = 3
 
 
 class Names(NamedTuple):
@@ -42,18 +50,23 @@ def best_matches(
     reference: str, items: Iterable[_Item], names_of: Callable[[_Item], Names], *, shortest_prefix: int = 1
 ) -> list[_Item]:
     """Returns the items that match a reference best. More than one means that it is ambiguous."""
-    prefix_rank = _NO_MATCH if len(reference) < shortest_prefix else 1 if may_be_id(reference) else 2
-    ranked: list[list[_Item]] = [[], [], []]
-    for item in items if reference else ():
-        names = names_of(item)
-        rank = 0 if reference in names.ids else 1 if reference in names.full else _NO_MATCH
-        if rank == _NO_MATCH and any(each.startswith(reference) for each in names.ids):
-            rank = prefix_rank
-        if rank == _NO_MATCH and reference in names.short:
-            rank = 2
-        if rank != _NO_MATCH:
-            ranked[rank].append(item)
-    return next(filter(None, ranked), [])
+    if not reference:
+        return []
+    ranked: dict[_Rank, list[_Item]] = {}
+    for item in items:
+        if rank := _rank(reference, names_of(item), shortest_prefix):
+            ranked.setdefault(rank, []).append(item)
+    return ranked[min(ranked)] if ranked else []
+
+
+def _rank(reference: str, names: Names, shortest_prefix: int) -> _Rank | None:
+    if reference in names.ids:
+        return _Rank.FULL_ID
+    if reference in names.full:
+        return _Rank.FULL_NAME
+    if len(reference) >= shortest_prefix and any(each.startswith(reference) for each in names.ids):
+        return _Rank.FULL_NAME if may_be_id(reference) else _Rank.SHORT_NAME
+    return _Rank.SHORT_NAME if reference in names.short else None
 
 
 def task_names(task: Task) -> Names:
@@ -65,10 +78,17 @@ def current_tasks(reference: str, matches: Iterable[Task]) -> list[Task]:
     """Returns one task for each slot among the matches, since old tasks share its name: the live one, or the newest."""
     by_slot: dict[object, Task] = {}
     oldest_first = sorted(matches, key=lambda task: task.meta.created_at_unix_ms)
-    for task in sorted(oldest_first, key=lambda task: task.desired_state <= TASK_STATE_RUNNING):
-        slot = (is_standalone(task), task.service_name, slot_of(task))
-        is_by_id = task.id.startswith(reference) or (
-            not is_standalone(task) and container_id(task).startswith(reference)
-        )
-        by_slot[task.id if is_by_id else slot] = task
+    live_last = sorted(oldest_first, key=lambda task: task.desired_state <= TASK_STATE_RUNNING)
+    for task in live_last:
+        if _is_own_id(reference, task):
+            by_slot[task.id] = task  # An ID means this very task, even if its slot has a newer one.
+        else:
+            by_slot[is_standalone(task), task.service_name, slot_of(task)] = task
     return list(by_slot.values())
+
+
+def _is_own_id(reference: str, task: Task) -> bool:
+    if task.id.startswith(reference):
+        return True
+    # All runs of a standalone container share its ID.
+    return not is_standalone(task) and container_id(task).startswith(reference)

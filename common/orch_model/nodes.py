@@ -77,10 +77,9 @@ def call_timeout_s(call: NodeCall) -> float:
     """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
     if call.usage.wait_ms:
         return call.usage.wait_ms / 1000
-    is_slow = call.WhichOneof("call") in _DISK_CALLS
-    return (
-        defaults.DISK_CALL_TIMEOUT_MS if is_slow or call.volume_list.sizes else defaults.NODE_CALL_TIMEOUT_MS
-    ) / 1000
+    scans_disk = call.WhichOneof("call") in _DISK_CALLS or call.volume_list.sizes
+    timeout_ms = defaults.DISK_CALL_TIMEOUT_MS if scans_disk else defaults.NODE_CALL_TIMEOUT_MS
+    return timeout_ms / 1000
 
 
 def manager_addresses(nodes: Iterable[Node]) -> list[str]:

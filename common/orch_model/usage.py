@@ -25,6 +25,7 @@ def unpack(data: bytes) -> array[float]:
         ValueError: it is truncated, or has a value that is negative, absurdly large or not a number.
     """
     values = struct.unpack_from(f"<{len(data) // VALUE_BYTES}f", data)
-    if len(data) % VALUE_BYTES or not sum(values) < 1e21 or min(values, default=0) < 0:
+    is_plausible = sum(values) < 1e21 and min(values, default=0) >= 0  # A NaN makes the sum fail its comparison.
+    if len(data) % VALUE_BYTES or not is_plausible:
         raise ValueError("the figures are not valid")
     return array("f", values)

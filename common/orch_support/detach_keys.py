@@ -14,16 +14,19 @@ def parse_keys(text: str) -> bytes:
     Raises:
         ValueError: a key is unknown.
     """
+    if not text:
+        return b""
     keys = bytearray()
     if text.count(",") >= _MOST_KEYS:
         raise ValueError(f"there are more than {_MOST_KEYS} keys")
-    for word in text.split(",") if text else []:
+    for word in text.split(","):
         name = word.strip()
         letter = name.removeprefix("ctrl-").upper()
+        is_control = name.startswith("ctrl-") and len(letter) == 1 and "@" <= letter <= "_"
         if len(name) == 1 and name.isascii():
             keys += name.encode()
-        elif name.startswith("ctrl-") and len(letter) == 1 and "@" <= letter <= "_":
-            keys.append(ord(letter) - 64)
+        elif is_control:
+            keys.append(ord(letter) - ord("@"))
         else:
             advice = "use a comma-separated list of letters, ctrl-a to ctrl-z, ctrl-@, ctrl-[, ctrl-], ctrl-^ or ctrl-_"
             raise ValueError(f"{name!r} is not a valid key; {advice}")
@@ -50,6 +53,13 @@ class DetachKeys:
         if place >= 0:
             self._held = b""
             return data[:place], True
-        held = next((length for length in range(len(self._keys) - 1, 0, -1) if data.endswith(self._keys[:length])), 0)
+        held = self._partial_length(data)
         self._held = data[len(data) - held :]
         return data[: len(data) - held], False
+
+    def _partial_length(self, data: bytes) -> int:
+        """Returns how many bytes at the end of `data` could be the start of the sequence."""
+        for length in range(len(self._keys) - 1, 0, -1):
+            if data.endswith(self._keys[:length]):
+                return length
+        return 0

@@ -55,7 +55,8 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
         raise DockerConfigError(f"cannot use {path}: it is not a JSON object; log in again")
     key = _KEYS.get(registry, registry)
     helper = _table(document, "credHelpers").get(key) or document.get("credsStore")
-    if helper and (found := _from_helper(str(helper), key)):
+    found = _from_helper(str(helper), key) if helper else None
+    if found:
         return found
     entry = _table(document, "auths").get(key) or _table(document, "auths").get(f"https://{key}")
     return _from_entry(path, registry, entry) if isinstance(entry, dict) else None
@@ -67,9 +68,11 @@ def _table(document: Mapping[str, Any], key: str) -> Mapping[str, Any]:
 
 
 def _from_entry(path: Path, registry: str, entry: Mapping[str, Any]) -> Credentials | None:
-    if isinstance(token := entry.get("identitytoken"), str) and token:
+    token = entry.get("identitytoken")
+    if isinstance(token, str) and token:
         return Credentials(identity_token=token)
-    if isinstance(auth := entry.get("auth"), str) and auth:
+    auth = entry.get("auth")
+    if isinstance(auth, str) and auth:
         try:
             username, colon, password = base64.b64decode(auth, validate=True).decode().partition(":")
         except (binascii.Error, UnicodeDecodeError) as error:

@@ -28,4 +28,4 @@ class FairSlots:
         try:
             yield
         finally:
-            self._held -= Counter([client])
+            self._held -= Counter([client])  # Subtracting a counter also drops a client that holds nothing.

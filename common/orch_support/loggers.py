@@ -26,7 +26,8 @@ _NEEDS_QUOTES: Final = re.compile(r'[ "=\\]')
 
 def _format_value(value: object) -> str:
     text = str(value)
-    if text.isprintable() and text and not _NEEDS_QUOTES.search(text):
+    is_plain_word = text.isprintable() and text and not _NEEDS_QUOTES.search(text)
+    if is_plain_word:
         return text
     return json.dumps(text, ensure_ascii=not text.isprintable())
 

@@ -61,9 +61,9 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Returns a hint such as ``did you mean "replicas"?``, or an empty string if nothing is similar."""
     candidates = list(known)
     folded = {candidate.replace("-", "_").lower(): candidate for candidate in candidates}
-    if word.replace("-", "_").lower() in folded:
-        return f'did you mean "{folded[word.replace("-", "_").lower()]}"?'
-
+    folded_word = word.replace("-", "_").lower()
+    if folded_word in folded:
+        return f'did you mean "{folded[folded_word]}"?'
     matches = difflib.get_close_matches(word, candidates, n=1, cutoff=0.7)
     return f'did you mean "{matches[0]}"?' if matches else ""
 
@@ -71,4 +71,6 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 @lru_cache(1024)  # the tasks of a service share its name
 def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
     """Returns a sort key that orders ``a2`` before ``a10``."""
-    return tuple((0, int(part), "") if is_decimal(part) else (1, 0, part) for part in re.split(r"(\d+)", text) if part)
+    parts = filter(None, re.split(r"(\d+)", text))
+    # Numbers and words get tuples of one shape, because Python cannot compare them directly. Numbers come first.
+    return tuple((0, int(part), "") if is_decimal(part) else (1, 0, part) for part in parts)

@@ -102,11 +102,14 @@ def parse_time_ms(text: str, now_ms: int) -> int:
 
 def format_duration_ms(milliseconds: int) -> str:
     """Returns a duration as `parse_duration_ms` reads it, such as ``1m30s``."""
-    parts, rest = [], abs(milliseconds)
+    parts = []
+    rest = abs(milliseconds)
     for unit, size in (("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
         count, rest = divmod(rest, size)
-        parts += [f"{count}{unit}"] if count else []
-    return "-" * (milliseconds < 0) + ("".join(parts) or "0s")
+        if count:
+            parts.append(f"{count}{unit}")
+    sign = "-" if milliseconds < 0 else ""
+    return sign + ("".join(parts) or "0s")
 
 
 def format_size_bytes(size_bytes: int) -> str:

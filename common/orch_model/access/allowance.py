@@ -26,8 +26,10 @@ def forbidden_settings(task: TaskSpec) -> Iterator[str]:
     def needs_privilege(name: str, value: Any) -> bool:
         return bool(all_privileges(ContainerSpec(**{name: value})))
 
+    # What needs a privilege is judged by `allows_privilege`. Take it out of a copy, and check what is left.
     copied = copy.deepcopy(task)
-    container, rest = task.container, copied.container
+    container = task.container
+    rest = copied.container
     for name in ("cap_add", "mounts", "devices", "device_requests", "device_cgroup_rules"):
         rest.ClearField(name)
         getattr(rest, name).extend(item for item in getattr(container, name) if not needs_privilege(name, [item]))
@@ -36,6 +38,7 @@ def forbidden_settings(task: TaskSpec) -> Iterator[str]:
             if needs_privilege(name, {field.name: value}):
                 getattr(rest, name).ClearField(field.name)
     yield from escalations(copied)
+    # The privilege for a bind mount covers its path, but not options such as propagation.
     for mount in container.mounts:
         if needs_privilege("mounts", [mount]):
             yield from escalations(mount.bind)

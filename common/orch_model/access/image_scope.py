@@ -26,7 +26,8 @@ def repository_of(reference: str) -> str:
 
 def tagged_name(reference: str) -> str:
     """Returns the short form of a reference with its tag: `web:latest` for `docker.io/library/web`."""
-    tag = reference.partition("@")[0].rpartition("/")[2].partition(":")[2]
+    last = reference.partition("@")[0].rpartition("/")[2]  # An earlier colon belongs to the registry's port.
+    _, _, tag = last.partition(":")
     return f"{repository_of(reference)}:{tag or 'latest'}"
 
 
@@ -46,14 +47,16 @@ class ImageScope:
 
     def refusal(self, reference: str) -> tuple[str, str, str] | None:
         """Returns what failed, why, and what to do if the caller may not assign a name; None if they may."""
-        what, name = f"cannot name an image {reference}", repository_of(reference)
+        what = f"cannot name an image {reference}"
+        name = repository_of(reference)
         if is_reserved(name, self.reserved):
             return what, "that name is reserved for the administrators", "choose another name, or ask an admin"
         if not self.team:
             return None
         if "@" in reference:
             return what, "only a registry can assign a digest", "leave out the @ part"
-        if "/" in name or "_" not in name or not starts_with_team(name, self.team):
+        is_of_own_stack = "/" not in name and "_" in name and starts_with_team(name, self.team)
+        if not is_of_own_stack:
             why = f"other stacks could run it, and team {self.team} builds only {self.team}_* and {self.team}-*_*"
             advice = f"use a name of the form STACK_NAME, such as {self.team}_web:1 (in a Compose file, set image)"
             return what, why, advice

@@ -37,18 +37,21 @@ def is_task_id(text: str) -> bool:
 
 def path_problems(task: Task, node: NodeFacts) -> Iterator[str]:
     """Yields a problem for each path, name or mount option that is not safe, after filling in its placeholders."""
-    container, filled = task.spec.container, partial(expand, task=task, node=node)
+    container = task.spec.container
+    filled = partial(expand, task=task, node=node)
     for mount in container.mounts:
         yield from _mount_problems(mount, filled)
         yield from (f"mount at {mount.target}: {problem}" for problem in _option_problems(mount))
     yield from _file_problems(container)
     for device in container.devices:
-        for path in (device.host_path, *filter(None, [device.container_path])):
+        paths = [device.host_path, device.container_path] if device.container_path else [device.host_path]
+        for path in paths:
             if not path.startswith("/") or _climbs(path):
                 yield f"device {path!r} is not an absolute path without .."
     for path in (device.path for device in task.spec.resources.limits.blkio_devices):
         normal = normal_path(path)
-        if _climbs(path) or not is_below(normal, "/dev") or any(is_below(normal, other) for other in _NOT_DEVICES):
+        may_be_device = is_below(normal, "/dev") and not any(is_below(normal, other) for other in _NOT_DEVICES)
+        if _climbs(path) or not may_be_device:
             yield f"blkio_config: {path!r} is not the path of a block device: write /dev/sda"
     for name in container.sysctls:
         if not NAMESPACED_SYSCTL.fullmatch(name):
@@ -73,18 +76,31 @@ def _mount_problems(mount: Mount, filled: Callable[[str], str]) -> Iterator[str]
         yield f"mount target '{mount.target}' must be absolute"
     if normal_path(target) == "/":
         yield "nothing can be mounted over /"
-    if mount.type == MOUNT_TYPE_BIND and not source.startswith("/"):
-        yield f"bind mount source '{mount.source}' must be absolute"
-    # Access is decided by the text before the first placeholder, which ".." or "{{-" could undo.
-    if mount.type == MOUNT_TYPE_BIND and not is_below(normal_path(source), directory := source_directory(mount.source)):
-        yield f"the placeholders in bind mount source '{mount.source}' must not lead out of {directory}"
-    if mount.type == MOUNT_TYPE_VOLUME and not source.startswith(start := mount.source.partition("{{")[0]):
-        yield f"volume name '{mount.source}' must still start with {start!r} once its placeholders are filled in"
-    if mount.type == MOUNT_TYPE_VOLUME and source and not VOLUME_NAME.match(source):
-        yield f"{source!r} is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
+    yield from _source_problems(mount, source)
     options = {name: filled(value) for name, value in mount.volume.driver.options.items()}
-    if file_system_of(mount) and (problem := options_problem(options)):
+    problem = options_problem(options) if file_system_of(mount) else ""
+    if problem:
         yield f"driver_opts of volume {mount.source}: {problem}"
+
+
+def _source_problems(mount: Mount, source: str) -> Iterator[str]:
+    """Checks a mount's source once its placeholders are filled in.
+
+    Access is decided by the text before the first placeholder, which ".." or "{{-" could undo.
+    """
+    if mount.type == MOUNT_TYPE_BIND:
+        if not source.startswith("/"):
+            yield f"bind mount source '{mount.source}' must be absolute"
+        directory = source_directory(mount.source)
+        if not is_below(normal_path(source), directory):
+            yield f"the placeholders in bind mount source '{mount.source}' must not lead out of {directory}"
+    elif mount.type == MOUNT_TYPE_VOLUME:
+        start = mount.source.partition("{{")[0]
+        if not source.startswith(start):
+            yield f"volume name '{mount.source}' must still start with {start!r} once its placeholders are filled in"
+        if source and not VOLUME_NAME.match(source):
+            advice = "use up to 255 letters, digits and . - _, a letter or digit first"
+            yield f"{source!r} is not a valid volume name: {advice}"
 
 
 def _option_problems(mount: Mount) -> Iterator[str]:
@@ -101,11 +117,15 @@ def _option_problems(mount: Mount) -> Iterator[str]:
 
 def _file_problems(container: ContainerSpec) -> Iterator[str]:
     secrets = [(item.file, item.secret_name) for item in container.secrets]
-    for file, name in (*secrets, *((item.file, item.config_name) for item in container.configs)):
-        if _climbs(path := file.path or name) or (path and normal_path(path) in ("/", ".")):
+    configs = [(item.file, item.config_name) for item in container.configs]
+    for file, name in secrets + configs:
+        path = file.path or name
+        names_no_file = path and normal_path(path) in ("/", ".")
+        if _climbs(path) or names_no_file:
             yield f"target {path!r} of a secret or config is not valid: use the path of a file, without .."
         for what, text in (("uid", file.uid), ("gid", file.gid)):
-            if text and not (is_decimal(text) and int(text) <= _HIGHEST_ID):
+            is_id = is_decimal(text) and int(text) <= _HIGHEST_ID
+            if text and not is_id:
                 yield f"{what} {text!r} of a secret or config is not a number up to {_HIGHEST_ID}; use a numeric ID"
         if file.mode > _PERMISSION_BITS:
             yield f"mode {file.mode:o} of a secret or config is not valid: write permissions such as 0440"

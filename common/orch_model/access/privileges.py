@@ -176,9 +176,12 @@ def privilege_problem(privilege: str) -> str:
         return ""
     if privilege.startswith(CAPABILITY) and privilege.removeprefix(CAPABILITY) in {*CAPABILITIES, "ALL"}:
         return ""
-    if privilege.startswith(CDI) and KIND.fullmatch(kind := privilege.removeprefix(CDI)):
+    kind = privilege.removeprefix(CDI)
+    if privilege.startswith(CDI) and KIND.fullmatch(kind):
         return f"{privilege!r} is not a valid privilege; GPUs of all vendors need {GPUS}" if is_gpu(kind) else ""
-    if split_path(privilege)[1].startswith("/") and privilege.isprintable() and "{{" not in privilege:
+    _, path = split_path(privilege)
+    has_literal_path = path.startswith("/") and privilege.isprintable() and "{{" not in privilege
+    if has_literal_path:
         return ""
     return f"{privilege!r} is not a valid privilege; known: {KNOWN_PRIVILEGES}"
 
@@ -188,7 +191,9 @@ def covers(rule: str, privilege: str) -> bool:
     kind, directory = split_path(rule)
     if not directory:
         return rule == privilege or (rule == f"{CAPABILITY}ALL" and privilege.startswith(CAPABILITY))
-    requested, path = split_path(_writable(privilege) if kind == BIND else privilege)
+    if kind == BIND:
+        privilege = _writable(privilege)  # Whoever may write a path may read it too.
+    requested, path = split_path(privilege)
     return requested == kind and is_below(path, directory)
 
 

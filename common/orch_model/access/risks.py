@@ -103,7 +103,11 @@ def _exposes_home(path: str) -> bool:
     """Returns whether a path holds a user's keys or start-up files. Other directories in a home directory do not."""
     names = path.split("/", 4)[1:]
     depth = {"root": 1, "home": 2}.get(names[0])
-    return depth is not None and (len(names) <= depth or names[depth].startswith(".") or names[depth] == "bin")
+    if depth is None:
+        return False
+    if len(names) <= depth:
+        return True  # a whole home directory, or all of them
+    return names[depth].startswith(".") or names[depth] == "bin"
 
 
 def rule_for(privilege: str) -> str:
@@ -120,7 +124,8 @@ def source_directory(source: str) -> str:
 
 def ancestors(path: str) -> list[str]:
     """Returns the directories above an absolute path, without ``/``, from the top down, and then the path itself."""
-    return list(accumulate(f"/{name}" for name in path.split("/", _DEPTH + 1)[1 : _DEPTH + 1] if name))
+    names = path.split("/", _DEPTH + 1)[1 : _DEPTH + 1]
+    return list(accumulate(f"/{name}" for name in names if name))
 
 
 def fewest_rules(privileges: Iterable[str]) -> list[str]:
@@ -130,18 +135,30 @@ def fewest_rules(privileges: Iterable[str]) -> list[str]:
     """
     groups: dict[str, list[str]] = {}
     for rule in set(map(rule_for, privileges)):
-        kind, path = split_path(rule)
-        is_mergeable = kind in (BIND, BIND_READ_ONLY) and not amounts_to_root(rule)
-        directories = (kind + directory for directory in ancestors(path)[1:] if is_mergeable)
-        groups.setdefault(next((item for item in directories if not amounts_to_root(item)), rule), []).append(path)
-    rules = {
-        split_path(key)[0] + (posixpath.commonpath(paths) if len(paths) > 1 else paths[0])
-        for key, paths in groups.items()
-    }
+        _, path = split_path(rule)
+        groups.setdefault(_widest_safe_rule(rule), []).append(path)
+    rules = set()
+    for widest, paths in groups.items():
+        kind, _ = split_path(widest)
+        common = posixpath.commonpath(paths) if len(paths) > 1 else paths[0]
+        rules.add(kind + common)
     return sorted(rule for rule in rules if rules.isdisjoint(_wider_rules(rule)))
 
 
-def _wider_rules(rule: str) -> set[str]:
+def _widest_safe_rule(rule: str) -> str:
+    """Returns the rule for the highest directory into which a bind mount may be merged, or else the rule itself."""
     kind, path = split_path(rule)
+    if kind in (BIND, BIND_READ_ONLY) and not amounts_to_root(rule):
+        for directory in ancestors(path)[1:]:
+            if not amounts_to_root(kind + directory):
+                return kind + directory
+    return rule
+
+
+def _wider_rules(rule: str) -> set[str]:
+    """Returns the other rules that cover a rule's path."""
+    kind, path = split_path(rule)
+    if not path:
+        return set()
     kinds = (kind, BIND) if kind == BIND_READ_ONLY else (kind,)
-    return {each + directory for each in kinds for directory in ("/", *ancestors(path)) if path} - {rule}
+    return {each + directory for each in kinds for directory in ("/", *ancestors(path))} - {rule}

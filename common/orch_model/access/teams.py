@@ -85,7 +85,9 @@ def stated_team(teams: TeamsByName, stated: str) -> Team | None:
 
 def lacks_team(teams: TeamsByName, role: str, stated: str) -> bool:
     """Returns whether a user or a socket of 0.1.0 states what fits no team, or is a deployer and states nothing."""
-    return stated_team(teams, stated) is None if stated else role == "deploy"
+    if stated:
+        return stated_team(teams, stated) is None
+    return role == "deploy"
 
 
 def default_network_name(team: str) -> str:

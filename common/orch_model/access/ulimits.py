@@ -22,13 +22,13 @@ _CEILINGS: Final = {
 
 def excessive_ulimit(name: str, soft: int, hard: int) -> str:
     """Describes a ulimit that is not allowed, or returns an empty string. Negative values mean unlimited."""
-    name = name.lower() if name.isascii() else name
+    if name.isascii():  # Lowering can turn another letter into an ASCII one, such as the Kelvin sign into k.
+        name = name.lower()
     if name in _ANY_VALUE:
         return ""
     if name not in _CEILINGS:
         return f"the unknown ulimit {name!r}"
-    return (
-        ""
-        if all(0 <= value <= _CEILINGS[name] for value in (soft, hard))
-        else f"a ulimit {name} above {_CEILINGS[name]}"
-    )
+    ceiling = _CEILINGS[name]
+    if 0 <= soft <= ceiling and 0 <= hard <= ceiling:
+        return ""
+    return f"a ulimit {name} above {ceiling}"

@@ -10,8 +10,10 @@ _SIZES: Final = ((1 << 50, " PiB"), (1 << 40, " TiB"), (1 << 30, " GiB"), (1 << 
 
 
 def _in_largest_unit(value: float, units: tuple[tuple[int, str], ...], smallest: str) -> str:
-    exact = (f"{value // size}{unit}" for size, unit in units if value and not value % size)
-    return next(exact, f"{value}{smallest}")
+    for size, unit in units:
+        if value and value % size == 0:
+            return f"{value // size}{unit}"
+    return f"{value}{smallest}"
 
 
 def as_duration(value_ms: float) -> str:

@@ -39,11 +39,11 @@ FILE_MODE: Final = Number(0, 0o7777, lambda mode: f"0{int(mode):o}")
 RATIO: Final = Number(0, 1)
 REPLICAS: Final = Number(0, defaults.MAX_REPLICAS)
 REMAINDER: Final = Number(0, 999_999)
-HEALTH_PERIOD: Final = Number(defaults.HEALTH_MIN_MS, defaults.DURATION_MAX_MS, as_duration, (0,))
+HEALTH_PERIOD: Final = Number(defaults.HEALTH_MIN_MS, defaults.DURATION_MAX_MS, as_duration, special=(0,))
 
 # What the kernel and the runtime accept.
-CPUS: Final = Number(defaults.MIN_NANO_CPUS, 10**15, as_cpus, (0,))
-MEMORY: Final = Number(defaults.MIN_MEMORY_BYTES, defaults.SIZE_MAX_BYTES, as_size, (0,))
+CPUS: Final = Number(defaults.MIN_NANO_CPUS, 10**15, as_cpus, special=(0,))
+MEMORY: Final = Number(defaults.MIN_MEMORY_BYTES, defaults.SIZE_MAX_BYTES, as_size, special=(0,))
 PIDS: Final = Number(0, 1 << 22)  # PID_MAX_LIMIT
 IO_WEIGHT: Final = Number(10, 1000, special=(0,))
 ULIMIT: Final = Number(-1, MAX_INT64)
@@ -55,14 +55,16 @@ STORAGE: Final = SIZE._replace(least=defaults.STORAGE_MIN_BYTES, special=(0,))
 MTU: Final = Number(defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX, special=(0,))
 
 # Settings of services and of the cluster.
-CPU_TARGET: Final = Number(0.01, 1, format_share, (0,))
+CPU_TARGET: Final = Number(0.01, 1, format_share, special=(0,))
 REQUEST_RATE: Final = Number(0.001, 10**9, special=(0,))
 TOLERANCE: Final = Number(0, 0.5, format_share)
 CALM_PERIOD: Final = DURATION._replace(least=1000)
 DEADLINE: Final = DURATION._replace(least=1)
-HEARTBEAT_PERIOD: Final = Number(defaults.HEARTBEAT_PERIOD_MIN_MS, defaults.HEARTBEAT_PERIOD_MAX_MS, as_duration, (0,))
+HEARTBEAT_PERIOD: Final = Number(
+    defaults.HEARTBEAT_PERIOD_MIN_MS, defaults.HEARTBEAT_PERIOD_MAX_MS, as_duration, special=(0,)
+)
 CERTIFICATE_LIFETIME: Final = Number(
-    defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS, defaults.ROOT_CERTIFICATE_LIFETIME_MS, as_duration, (0,)
+    defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS, defaults.ROOT_CERTIFICATE_LIFETIME_MS, as_duration, special=(0,)
 )
 
 # Sizes that are computed from a default.

@@ -54,7 +54,8 @@ def split_words(text: str, *, escape: str = "\\") -> tuple[str, ...]:
     index = 0
     while index < len(text):
         character = text[index]
-        if character == escape and quote != "'" and index + 1 < len(text):
+        escapes_next = character == escape and quote != "'" and index + 1 < len(text)
+        if escapes_next:
             current += text[index : index + 2]
             index += 2
             continue
@@ -91,13 +92,14 @@ class _Expander:
     def run(self) -> str:
         return self._until("")
 
+    def _peek(self, ahead: int = 0) -> str:
+        """Returns a character without consuming it, or "" beyond the end."""
+        return self._text[self._at + ahead : self._at + ahead + 1]
+
     def _until(self, ends: str) -> str:
         out: list[str] = []
         length = 0
         while self._at < len(self._text) and self._text[self._at] not in ends:
-            length += len(out[-1]) if out else 0
-            if length > EXPANDED_CHARACTERS_MAX:
-                raise _too_long()
             character = self._text[self._at]
             if character == "'" and self._quotes:
                 out.append(self._single_quoted())
@@ -105,16 +107,17 @@ class _Expander:
                 out.append(self._double_quoted())
             elif character == "$":
                 out.append(self._variable())
-            elif character == self._escape and self._escapes(self._text[self._at + 1 : self._at + 2]):
+            elif character == self._escape and self._escapes(self._peek(1)):
                 out.append(self._text[self._at + 1])
                 self._at += 2
             else:
                 out.append(character)
                 self._at += 1
-        result = "".join(out)
-        if len(result) > EXPANDED_CHARACTERS_MAX:
-            raise _too_long()
-        return result
+            # Checked for each piece, because a short word can repeat a long variable many times.
+            length += len(out[-1])
+            if length > EXPANDED_CHARACTERS_MAX:
+                raise _too_long()
+        return "".join(out)
 
     def _escapes(self, following: str) -> bool:
         return following != "" and (self._quotes or following in ("$", self._escape))
@@ -138,11 +141,12 @@ class _Expander:
                 return "".join(out)
             if character == "$":
                 out.append(self._variable())
-                if (length := length + len(out[-1])) > EXPANDED_CHARACTERS_MAX:
+                length += len(out[-1])
+                if length > EXPANDED_CHARACTERS_MAX:
                     raise _too_long()
                 continue
-            following = self._text[self._at + 1 : self._at + 2]
-            if character == self._escape and following and following in f'"${self._escape}':
+            following = self._peek(1)
+            if character == self._escape and following in ('"', "$", self._escape):
                 character = following
                 self._at += 1
             out.append(character)
@@ -151,7 +155,7 @@ class _Expander:
 
     def _variable(self) -> str:
         self._at += 1
-        if self._text[self._at : self._at + 1] == "{":
+        if self._peek() == "{":
             return self._braced()
         match = _NAME.match(self._text, self._at)
         if not match:
@@ -165,16 +169,18 @@ class _Expander:
             raise ExpansionError("${ is not followed by a name")
         name = match.group()
         self._at = match.end()
-        colon = self._text[self._at : self._at + 1] == ":"
-        operator = self._text[self._at + colon : self._at + colon + 1]
+        colon = self._peek() == ":"
+        if colon:
+            self._at += 1
+        operator = self._peek()
         if operator == "}" and not colon:
             self._at += 1
             return self._variables.get(name, "")
-        if not colon and operator and operator in "#%/":
+        if not colon and operator in ("#", "%", "/"):
             return self._apply_pattern(name, operator)
-        if not operator or operator not in "-+?":
+        if operator not in ("-", "+", "?"):
             raise ExpansionError(f"${{{name}{':' if colon else ''}{operator}...}} is not supported; use - + ? # % or /")
-        self._at += colon + 1
+        self._at += 1
         word = self._operand(name, "}")
         self._at += 1
         return self._apply_condition(name, operator, word, colon=colon)
@@ -192,8 +198,8 @@ class _Expander:
 
     def _apply_pattern(self, name: str, operator: str) -> str:
         """Evaluates the pattern operators `#`, `%` and `/`."""
-        twice = self._text[self._at + 1 : self._at + 2] == operator
-        self._at += 1 + twice
+        twice = self._peek(1) == operator
+        self._at += 2 if twice else 1
         value = self._variables.get(name, "")
         pattern = self._operand(name, "}" if operator != "/" else "/}")
         if operator != "/":
@@ -212,6 +218,7 @@ class _Expander:
         match_count = sum(1 for match in regex.finditer(value) if match.group()) if twice else 1
         if len(value) + match_count * len(replacement) > EXPANDED_CHARACTERS_MAX:
             raise _too_long()
+        # `*` also matches the empty string at the end of the value, which must not get a replacement of its own.
         return regex.sub(lambda match: replacement if match.group() else "", value, count=0 if twice else 1)
 
     def _apply_condition(self, name: str, operator: str, word: str, *, colon: bool) -> str:

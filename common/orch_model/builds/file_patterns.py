@@ -89,12 +89,12 @@ def _component(pattern: str) -> str:
 
 
 def _bracket(pattern: str, index: int) -> tuple[str, int]:
+    """Translates the bracket expression whose content starts at `index`. Also returns the index after it."""
     negated = pattern[index : index + 1] == "^"
-    index += negated
+    if negated:
+        index += 1
     items = ""
-    first = True
-    while first or pattern[index : index + 1] != "]":
-        first = False
+    while not items or pattern[index : index + 1] != "]":
         low, index = _bracket_character(pattern, index)
         high = low
         if pattern[index : index + 1] == "-":
@@ -151,18 +151,25 @@ class IgnoreRules:
 
     def ignores(self, path: str) -> bool:
         """Returns whether `path`, relative to the build context, is excluded."""
-        last = self._names.get(path, -1)
-        end = path.find("/") if self._names else -1
-        while end >= 0:
-            last = max(last, self._names.get(path[:end], -1))
-            end = path.find("/", end + 1)
+        last = self._last_named(path)
         for position, regex in self._patterns:
             if position < last:
-                break
+                break  # The patterns are stored last first, so none of the rest can win.
             if regex.match(path):
                 last = position
                 break
         return last >= 0 and self._excludes[last]
+
+    def _last_named(self, path: str) -> int:
+        """Returns the position of the last rule without wildcards for a path or one of its parents, or -1."""
+        if not self._names:
+            return -1
+        last = self._names.get(path, -1)
+        end = path.find("/")
+        while end >= 0:
+            last = max(last, self._names.get(path[:end], -1))
+            end = path.find("/", end + 1)
+        return last
 
 
 def _clean(text: str) -> list[str]:
@@ -201,18 +208,18 @@ def _expand_double_stars(part: str) -> list[list[str]]:
     first, *rest = _DOUBLE_STAR.split(part)
     alternatives = [[first]]
     if not first:
-        alternatives, rest = [["**", f"*{rest[0]}"]], rest[1:]
+        alternatives = [["**", f"*{rest.pop(0)}"]]
     for piece in rest:
-        if not piece:
-            alternatives = [[*prefix[:-1], f"{prefix[-1]}*"] for prefix in alternatives]
-        else:
-            alternatives = [
-                expansion
-                for prefix in alternatives
-                for expansion in ([*prefix[:-1], prefix[-1] + piece], [*prefix[:-1], f"{prefix[-1]}*", "**", piece])
-            ]
+        expanded = []
+        for *directories, name in alternatives:
+            if piece:
+                expanded.append([*directories, name + piece])
+                expanded.append([*directories, f"{name}*", "**", piece])
+            else:
+                expanded.append([*directories, f"{name}*"])
+        alternatives = expanded
         if len(alternatives) > _ALTERNATIVES_MAX:
-            break
+            break  # The caller refuses this many, so further doubling is wasted.
     return alternatives
 
 
@@ -229,4 +236,6 @@ def _alternative_regex(components: list[str]) -> str:
         return first
     *middle, last = others
     atomic = "".join(f"(?>(?:[^/]*/)*?{run}/)" for run in middle if run)
-    return (f"{first}/" if first else "") + atomic + (f"(?:[^/]*/)*?{last}" if last else ".")
+    start = f"{first}/" if first else ""
+    end = f"(?:[^/]*/)*?{last}" if last else "."  # `a/**` matches what is in `a`, but not `a` itself.
+    return start + atomic + end

@@ -23,6 +23,10 @@ class GitError(Exception):
     """A repository cannot be checked out. The message says why and what to do."""
 
 
+class _ShallowUnsupportedError(GitError):
+    """The server cannot send a commit without its history."""
+
+
 @dataclass(frozen=True, slots=True)
 class GitSource:
     """A repository, a branch, tag or commit (empty for the default branch), and a subdirectory."""
@@ -83,9 +87,7 @@ def check_out(
         except subprocess.TimeoutExpired:
             raise GitError(f"git took more than {TIMEOUT_S:g} s; clone it yourself") from None
         if result.returncode != 0:
-            lines = result.stderr.decode("utf-8", "replace").strip().splitlines()
-            why = next((line for line in lines if line.startswith(("fatal:", "error:"))), " ".join(lines[-1:]))
-            raise GitError(f"git says: {why[:500]}; check the address, and the branch, tag or commit")
+            raise _error_from_git_output(result.stderr)
         return result.stdout.decode("utf-8", "replace").strip()
 
     git("init", "--quiet", "--initial-branch=main")
@@ -99,6 +101,15 @@ def check_out(
                 shutil.rmtree(path)
             else:
                 path.unlink()
+
+
+def _error_from_git_output(stderr: bytes) -> GitError:
+    """Returns the error for a failed command. git tells its failures apart only in text, which LC_ALL keeps English."""
+    lines = stderr.decode("utf-8", "replace").strip().splitlines()
+    reasons = [line for line in lines if line.startswith(("fatal:", "error:"))] or lines[-1:]
+    why = reasons[0][:500] if reasons else ""
+    kind = _ShallowUnsupportedError if "shallow" in why else GitError
+    return kind(f"git says: {why}; check the address, and the branch, tag or commit")
 
 
 def _credential_options(url: str) -> list[str]:
@@ -119,7 +130,7 @@ def _fetch_ref(git: Callable[..., str], ref: str) -> str:
             # Some servers refuse to send a single commit, so fetch all branches.
             git("fetch", "--quiet", "--no-tags", "origin", "+refs/heads/*:refs/remotes/origin/*")
             return ref
-        if "shallow" not in str(error):
+        if not isinstance(error, _ShallowUnsupportedError):
             raise
         git("fetch", "--quiet", "--no-tags", "origin", refspec)  # from a plain file server
     return "FETCH_HEAD"

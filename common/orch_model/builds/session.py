@@ -134,7 +134,7 @@ class FailureFinder:
         buffer += data[self._skipped_bytes :]
         self._skipped_bytes = max(self._skipped_bytes - len(data), 0)
         while len(buffer) >= _HEADER_BYTES:
-            end = _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")
+            end = _frame_bytes(buffer)
             if buffer[:1] == FAILURE and end <= PART_BYTES:
                 if len(buffer) < end:
                     return
@@ -148,9 +148,15 @@ def frame(kind: bytes, content: bytes = b"") -> bytes:
     return kind + len(content).to_bytes(_HEADER_BYTES - 1, "big") + content
 
 
+def _frame_bytes(buffer: bytearray) -> int:
+    """Returns the size of the first frame with its header. That exceeds the buffer while the header is incomplete."""
+    return _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")
+
+
 def take_frames(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
     """Removes the complete frames from a buffer, and yields the type and payload of each."""
-    while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")):
+    while len(buffer) >= _frame_bytes(buffer):
+        end = _frame_bytes(buffer)
         yield bytes(buffer[:1]), bytes(buffer[_HEADER_BYTES:end])
         del buffer[:end]
     if len(buffer) > FRAME_BYTES_MAX:

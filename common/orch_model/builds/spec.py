@@ -89,13 +89,15 @@ class Build:
 
 def sort_builds(builds: Sequence[Build]) -> list[Build]:
     """Sorts builds so that each comes after those whose images are its named contexts."""
-    left, ordered = list(builds), []
+    left = list(builds)
+    ordered: list[Build] = []
     while left:
         missing = {f"{IMAGE}{build.image}" for build in left}
         ready = [build for build in left if missing.isdisjoint(build.named.values())]
-        # In a cycle, the first build fails and reports the missing image.
-        ordered += ready or left
-        left = [build for build in left if build not in ready] if ready else []
+        if not ready:
+            return ordered + left  # In a cycle, the first build fails and reports the missing image.
+        ordered += ready
+        left = [build for build in left if build not in ready]
     return ordered
 
 

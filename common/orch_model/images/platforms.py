@@ -48,7 +48,8 @@ class ImagePlatform:
     def of(system: str, architecture: str, variant: str = "") -> ImagePlatform:
         """Normalises the fields of an index entry or an image config."""
         architecture, implied = _ALIASES.get(architecture.lower(), (architecture.lower(), ""))
-        variant = (f"v{variant}" if variant[:1].isdigit() else variant.lower()).removesuffix(".0") or implied
+        variant = f"v{variant}" if variant[:1].isdigit() else variant.lower()
+        variant = variant.removesuffix(".0") or implied
         return ImagePlatform(system.lower() or "linux", architecture, _SYNONYMS.get((architecture, variant), variant))
 
     @staticmethod
@@ -83,7 +84,8 @@ def normal_architecture(name: str) -> str:
 def can_run(node_architecture: str, image_architecture: str) -> bool:
     """Returns whether a node can run images of an architecture. An image without one runs anywhere."""
     node = normal_architecture(node_architecture)
-    return normal_architecture(image_architecture) in ("", node, _32_BIT.get(node, ("", ""))[0])
+    narrow, _ = _32_BIT.get(node, ("", ""))
+    return normal_architecture(image_architecture) in ("", node, narrow)
 
 
 def has_variant(node: ImagePlatform, wanted: ImagePlatform) -> bool:

@@ -33,6 +33,7 @@ def can_pin(reference: str, pin: str) -> bool:
     """Returns whether a pin agrees with the digest or the ID in a reference. A tag can stand for any image."""
     if "@" in reference:
         return pin.partition("@")[2] == reference.partition("@")[2]
-    if _ID.fullmatch(start := unambiguous(reference)):
+    start = unambiguous(reference)
+    if _ID.fullmatch(start):
         return bool(_ID.fullmatch(pin)) and pin.startswith(start)
     return True

@@ -16,7 +16,8 @@ _LOGIN_PREFIX: Final = "login."
 def registry_of(image: str) -> str:
     """Returns an image's registry: the first component if it looks like a host, otherwise Docker Hub."""
     first, slash, _ = image.partition("/")
-    if slash and (first == "localhost" or any(mark in first for mark in ".:[") or first != first.lower()):
+    looks_like_host = first == "localhost" or any(mark in first for mark in ".:[") or first != first.lower()
+    if slash and looks_like_host:
         return DEFAULT_REGISTRY if first == _DEFAULT_ALIAS else first
     return DEFAULT_REGISTRY
 

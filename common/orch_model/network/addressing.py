@@ -19,15 +19,18 @@ def port_problem(port: int) -> str:
     if port and not first <= port <= last:
         return f"the data-path port is {port}: it must be in the range {first} to {last}"
     first, last = defaults.DYNAMIC_PORT_FIRST, defaults.DYNAMIC_PORT_LAST
-    if first <= port + 1 and port <= last:
+    if first <= port + 1 and port <= last:  # WireGuard takes the next port.
         return f"the data-path port is {port}: {first} to {last} are reserved for dynamic published ports"
     return ""
 
 
 def by_family(addresses: Iterable[str]) -> tuple[str, str]:
     """Returns the first IPv4 and the first IPv6 address without their prefix lengths. Either may be empty."""
-    found = {False: "", True: ""}
+    ipv4 = ipv6 = ""
     for address in addresses:
         bare = address.partition("/")[0]
-        found[":" in bare] = found[":" in bare] or bare
-    return found[False], found[True]
+        if ":" in bare:
+            ipv6 = ipv6 or bare
+        else:
+            ipv4 = ipv4 or bare
+    return ipv4, ipv6

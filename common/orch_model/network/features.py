@@ -51,13 +51,17 @@ def required_features(spec: NetworkSpec) -> tuple[str, ...]:
 
 def missing_feature_reason(needs: Collection[str], features: Collection[str]) -> str:
     """Describes the first required feature that a node lacks, or returns an empty string."""
-    return next((_reason(need) for need in needs if not _has(need, features)), "")
+    for need in needs:
+        if not _has(need, features):
+            return _reason(need)
+    return ""
 
 
 def split_vlan(link: str) -> tuple[str, int]:
     """Splits ``eth0.10`` into ("eth0", 10). The VLAN ID is 0 if the name has none."""
     base, dot, number = link.rpartition(".")
-    if dot and base and number.isdecimal() and 1 <= int(number) <= _LAST_VLAN:
+    is_numbered = dot and base and number.isdecimal()
+    if is_numbered and 1 <= int(number) <= _LAST_VLAN:
         return base, int(number)
     return link, 0
 
@@ -66,7 +70,8 @@ def _has(need: str, features: Collection[str]) -> bool:
     if need in features or need == CLOUD_METADATA:  # The latter is a privilege.
         return True
     base, vlan = split_vlan(need.removeprefix(LINK))
-    return need.startswith(LINK) and vlan > 0 and VLAN in features and f"{LINK}{base}" in features
+    is_vlan_link = need.startswith(LINK) and vlan > 0
+    return is_vlan_link and VLAN in features and f"{LINK}{base}" in features
 
 
 def _reason(need: str) -> str:

@@ -24,5 +24,5 @@ def ingress_network(network_id: str = "") -> Network:
 
 def uses_ingress(spec: TaskSpec) -> bool:
     """Returns whether a task joins the network. A standalone container without networks has been disconnected."""
-    has_none = spec.container.namespaces.network in (HOST, NONE) or partner_of(spec)
-    return not (spec.networks or has_none or spec.HasField("standalone"))
+    lacks_own_network = spec.container.namespaces.network in (HOST, NONE) or partner_of(spec)
+    return not (spec.networks or lacks_own_network or spec.HasField("standalone"))

@@ -56,33 +56,40 @@ class PortIndex:
 
     def add(self, port: HostPort, owner: str) -> None:
         """Records that an owner has a port."""
-        family = _family(port[0])
-        self._owners.setdefault(port[1:], {}).setdefault(family, {}).setdefault(port[0], {})[owner] = None
+        address, protocol, number = port
+        families = self._owners.setdefault((protocol, number), {})
+        addresses = families.setdefault(_family(address), {})
+        addresses.setdefault(address, {})[owner] = None
 
     def discard(self, port: HostPort, owner: str) -> None:
         """Undoes `add`. An unknown port or owner is ignored."""
-        self.add(port, owner)
-        family = _family(port[0])
-        families = self._owners[port[1:]]
-        del families[family][port[0]][owner]
-        if not families[family][port[0]]:
-            del families[family][port[0]]
-        if not families[family]:
+        self.add(port, owner)  # Now every level exists, even for an unknown port.
+        address, protocol, number = port
+        family = _family(address)
+        families = self._owners[protocol, number]
+        addresses = families[family]
+        del addresses[address][owner]
+        if not addresses[address]:
+            del addresses[address]
+        if not addresses:
             del families[family]
         if not families:
-            del self._owners[port[1:]]
+            del self._owners[protocol, number]
 
     def clashes(self, port: HostPort) -> Iterator[str]:
         """Yields the owners of the ports that cannot be on the same node as this one."""
-        address = port[0]
-        for family, addresses in self._owners.get(port[1:], {}).items():
+        address, protocol, number = port
+        for family, addresses in self._owners.get((protocol, number), {}).items():
             own = _family(address)
-            if not family or not address or (family == _NAMED) != (own == _NAMED) or address == family:
+            either_has_all = not family or not address
+            is_interface_and_address = (family == _NAMED) != (own == _NAMED)
+            covers_family = address == family
+            if either_has_all or is_interface_and_address or covers_family:
                 for owners in addresses.values():
                     yield from owners
             elif family == own:
                 yield from addresses.get(address, ())
-                yield from addresses.get(family, ())
+                yield from addresses.get(family, ())  # A family is named after its wildcard address.
 
 
 class ClusterPorts:
@@ -105,7 +112,11 @@ class ClusterPorts:
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
         """Returns the owner of a conflicting port, or an empty string."""
         indexes = (self._ingress,) if port.mode == PUBLISH_MODE_HOST else (self._ingress, self._host)
-        return next((owner for index in indexes for owner in index.clashes(host_port_of(port)) if owner != besides), "")
+        for index in indexes:
+            for owner in index.clashes(host_port_of(port)):
+                if owner != besides:
+                    return owner
+        return ""
 
     def _index_of(self, port: PortConfig) -> PortIndex:
         return self._host if port.mode == PUBLISH_MODE_HOST else self._ingress

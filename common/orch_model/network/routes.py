@@ -50,6 +50,7 @@ def nodes_by_route(nodes: Iterable[Node]) -> dict[Subnet, list[str]]:
     routes = {}
     for text, names in reported.items():
         with suppress(ValueError):
-            if _is_relevant(route := ipaddress.ip_network(text)):
+            route = ipaddress.ip_network(text)
+            if _is_relevant(route):
                 routes[route] = names
     return routes

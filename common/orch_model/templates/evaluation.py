@@ -12,13 +12,30 @@ Functions = Mapping[str, Callable[..., Any]]
 #: The variables by name, including the dot.
 _Scope = ChainMap[str, Any]
 
+
+def _and(*values: Any) -> Any:
+    """Returns the first empty value or else the last one, as in Go."""
+    for value in values:
+        if not value:
+            return value
+    return values[-1]
+
+
+def _or(*values: Any) -> Any:
+    """Returns the first value that is not empty or else the last one, as in Go."""
+    for value in values:
+        if value:
+            return value
+    return values[-1]
+
+
 LOGIC: Final[Functions] = {
     "": lambda value: value,
     "not": lambda value: not value,
     "eq": lambda value, first, *others: value in (first, *others),
     "ne": lambda left, right: left != right,
-    "and": lambda *values: next((value for value in values if not value), values[-1]),
-    "or": lambda *values: next(filter(None, values), values[-1]),
+    "and": _and,
+    "or": _or,
 }
 
 
@@ -39,7 +56,8 @@ class TemplateRenderer:
     """Renders templates with a set of functions. `follow` returns what a chain of field names selects from a value."""
 
     def __init__(self, functions: Functions, follow: Callable[[Any, list[str]], Any]) -> None:
-        self._functions, self._follow = functions, follow
+        self._functions = functions
+        self._follow = follow
 
     def render(self, body: TemplateBody, data: object) -> str:
         """Renders a template with the dot set to `data`.
@@ -56,30 +74,39 @@ class TemplateRenderer:
             elif isinstance(part, list):
                 yield from self._block(part, scope.new_child())
             elif part.variables:
-                self._action(part, scope)
+                self._action(part, scope)  # An assignment prints nothing.
             else:
                 yield go_text(self._action(part, scope))
 
     def _block(self, branches: list[TemplateAction], scope: _Scope) -> Iterator[str]:
+        """Renders the first branch whose value is not empty."""
         for branch in branches:
-            value = branch.keyword == "else" or self._action(branch, scope)
+            value = True if branch.keyword == "else" else self._action(branch, scope)
             if not value:
                 continue
-            if branch.keyword != "range":
-                yield from self._body(branch.body, scope.new_child({".": value}) if branch.keyword == "with" else scope)
-            elif isinstance(value, dict | list):
-                for key, item in sorted(value.items()) if isinstance(value, dict) else enumerate(value):
-                    variables = dict(zip(reversed(branch.variables), (item, key), strict=False))
-                    yield from self._body(branch.body, scope.new_child({".": item, **variables}))
+            if branch.keyword == "range":
+                yield from self._range(branch, value, scope)
+            elif branch.keyword == "with":
+                yield from self._body(branch.body, scope.new_child({".": value}))
             else:
-                raise TemplateError(branch.source, "range needs a list or a map")
+                yield from self._body(branch.body, scope)
             return
+
+    def _range(self, branch: TemplateAction, value: object, scope: _Scope) -> Iterator[str]:
+        if not isinstance(value, dict | list):
+            raise TemplateError(branch.source, "range needs a list or a map")
+        entries = sorted(value.items()) if isinstance(value, dict) else enumerate(value)
+        for key, item in entries:
+            # A single variable gets the item. Of two, the first gets the key.
+            variables = dict(zip(reversed(branch.variables), (item, key), strict=False))
+            yield from self._body(branch.body, scope.new_child({".": item, **variables}))
 
     def _action(self, action: TemplateAction, scope: _Scope) -> Any:
         try:
             value = self._pipeline(action.pipeline, scope)
             for name in action.variables:
-                (scope if action.declares else _owner(scope, name))[name] = value
+                variables = scope if action.declares else _owner(scope, name)
+                variables[name] = value
         except (ValueError, IndexError) as error:
             raise TemplateError(action.source, str(error)) from None
         except (TypeError, AttributeError):
@@ -91,9 +118,11 @@ class TemplateRenderer:
         for name, operands in pipeline:
             arguments = []
             for operand in operands:
-                arguments.append(self._operand(operand, scope))
-                if name == ("or" if arguments[-1] else "and"):  # short-circuit evaluation
-                    break
+                value = self._operand(operand, scope)
+                arguments.append(value)
+                is_decided = (name == "or" and value) or (name == "and" and not value)
+                if is_decided:
+                    break  # As in Go, the other operands are not evaluated, and so cannot fail.
             piped = [self._functions[name](*arguments, *piped)]
         return piped[0]
 

@@ -41,7 +41,9 @@ class Templates(NamedTuple):
         def follow(_data: None, names: list[str]) -> str:
             if names[:2] != _LABELS.names:
                 return lookup("fact", ".".join(names))
-            return lookup("label", ".".join(names[2:])) if names[2:] else ""
+            if names == _LABELS.names:
+                return ""  # Only `index` may take the whole map, and it looks the label up itself.
+            return lookup("label", ".".join(names[2:]))
 
         functions = {**LOGIC, "index": lambda _labels, name: call("label", name)}
         functions.update({name: partial(call, name) for name in self.functions})
@@ -50,14 +52,17 @@ class Templates(NamedTuple):
 
     def check(self, action: TemplateAction) -> None:
         """Raises ValueError if services cannot use an action."""
-        if action.keyword not in ("", "if") or action.variables or not self._allows(action.pipeline):
+        is_simple = action.keyword in ("", "if") and not action.variables
+        if not is_simple or not self._allows(action.pipeline):
             raise ValueError("it is not supported in services")
 
     def _allows(self, pipeline: Pipeline) -> bool:
         for position, (name, arguments) in enumerate(pipeline):
             is_label = name == "index" and arguments[:1] == [_LABELS]
             operands = arguments[1:] if is_label else arguments
-            count = len(operands) + bool(position)
+            count = len(operands)
+            if position > 0:
+                count += 1  # The previous stage supplies the last argument.
             if is_label or name in ("", "not", *self.functions):
                 fits = count == 1
             else:

@@ -82,7 +82,8 @@ def _render(text: str, lookup: Lookup) -> str | None:
 
 def _fill(text: str, lookup: Lookup) -> str:
     """Renders a template. If some braces are meant for the program, replaces only the simple placeholders."""
-    if (rendered := _render(text, lookup)) is not None:
+    rendered = _render(text, lookup)
+    if rendered is not None:
         return rendered
     text = _LABEL.sub(lambda match: lookup("label", match[1]), text)
     return _PLACEHOLDER.sub(lambda match: lookup("fact", match[1]) if match[1] in FACTS else match[0], text)
@@ -96,10 +97,16 @@ def first_unknown_placeholder(text: str) -> str:
     if _render(text, lambda _kind, _name: "") is not None:
         return ""
     for match in _ANY.finditer(text):
-        known = _PLACEHOLDER.fullmatch(match[0])
-        if _ORCH_FIELD.search(match[0]) and not _LABEL.fullmatch(match[0]) and (known is None or known[1] not in FACTS):
+        if _ORCH_FIELD.search(match[0]) and not _is_simple_placeholder(match[0]):
             return match[0]
     return ""
+
+
+def _is_simple_placeholder(action: str) -> bool:
+    if _LABEL.fullmatch(action):
+        return True
+    field = _PLACEHOLDER.fullmatch(action)
+    return field is not None and field[1] in FACTS
 
 
 def action_length(text: str) -> int:
@@ -162,9 +169,9 @@ def task_name(task: objects.Task) -> str:
 def task_hostname(task: objects.Task, node: NodeFacts) -> str:
     """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
     configured = expand(task.spec.container.hostname, task, node)
-    return configured or (
-        node.hostname if task.spec.container.namespaces.network == "host" else short_id(container_id(task))
-    )
+    if configured:
+        return configured
+    return node.hostname if task.spec.container.namespaces.network == "host" else short_id(container_id(task))
 
 
 def full_hostname(hostname: str, domainname: str) -> str:
@@ -204,13 +211,14 @@ def volumes_by_target(task: objects.Task, declared: Iterable[str], node: NodeFac
         if mount.type == MOUNT_TYPE_VOLUME:
             found[target] = expand(mount.source, task, node)
         else:
-            found.pop(target, None)
+            found.pop(target, None)  # Another kind of mount takes the place of the image's volume.
     return {target: name or anonymous_name(container_key(task), target) for target, name in found.items()}
 
 
 def hostname_problem(name: str) -> str:
     """Returns why an expanded host name is too long for the kernel or for DNS, or "" if it fits."""
-    size, limit = len(name.encode()), defaults.HOSTNAME_BYTES
+    size = len(name.encode())
+    limit = defaults.HOSTNAME_BYTES
     if size > limit:
         shown = name if len(name) <= 2 * limit else f"{name[: 2 * limit]}..."
         return f"host name '{shown}' is too long ({size} bytes, Linux allows {limit})"

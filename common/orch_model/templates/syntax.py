@@ -7,7 +7,17 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-_TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"?|`[^`]*`|:=|\)\.[\w.]+|[$-]?[\w.]+|\S""")
+_TOKEN: Final = re.compile(
+    r"""
+      "(?:[^"\\]|\\.)*"?    # a string, closed or not
+    | `[^`]*`               # a raw string
+    | :=
+    | \)\.[\w.]+            # a closing parenthesis, and fields of its result
+    | [$-]?[\w.]+           # a name, fields, a variable or a number
+    | \S
+    """,
+    re.VERBOSE,
+)
 _PATH: Final = re.compile(r"\.|\$\w*(?:\.\w+)*|(?:\.\w+)+")
 _CONSTANTS: Final = {"true": True, "false": False, "nil": None}
 #: The limit on nested blocks, and on parentheses per action. Relying on Python's recursion limit would make the result
@@ -67,10 +77,11 @@ def parse_template(text: str, check: Callable[[TemplateAction], None]) -> Templa
         TemplateError: an action is invalid or was refused.
     """
     root: TemplateBody = []
-    blocks: list[list[TemplateAction]] = []
+    blocks: list[list[TemplateAction]] = []  # the branches of each open block, innermost last
     characters = 0
     for literal, source in _split(text):
-        if (characters := characters + len(source) + 4) > _ACTION_CHARACTERS:
+        characters += len(source) + len("{{}}")
+        if characters > _ACTION_CHARACTERS:
             raise TemplateError(source, f"the actions have more than {_ACTION_CHARACTERS} characters in total")
         body = blocks[-1][-1].body if blocks else root
         body.append(literal)
@@ -84,7 +95,8 @@ def parse_template(text: str, check: Callable[[TemplateAction], None]) -> Templa
                 raise TemplateError(source, "it is nested too deeply")
             is_branch = bool(blocks) and tokens[:2] in (["else", "if"], ["else", "with"])
             try:
-                check(action := _action(source, tokens[1:] if is_branch else tokens))
+                action = _action(source, tokens[1:] if is_branch else tokens)
+                check(action)
             except ValueError as error:
                 raise TemplateError(source, str(error)) from None
             if is_branch:
@@ -101,12 +113,14 @@ def parse_template(text: str, check: Callable[[TemplateAction], None]) -> Templa
 
 def _action(source: str, tokens: list[str]) -> TemplateAction:
     keyword = tokens.pop(0) if tokens[0] in ("if", "with", "range") else ""
-    variables, operator = [], ""
+    variables = []
+    operator = ""
     match tokens:
         case [name, ":=" | "=" as operator, *tail] if name[0] == "$":
             variables, tokens = [name], tail
         case [key, ",", name, ":=" as operator, *tail] if keyword == "range" and key[0] == name[0] == "$":
             variables, tokens = [key, name], tail
+    # The added parenthesis lets the whole action end like a nested pipeline.
     rest = [")", *reversed(tokens)]
     pipeline = _pipeline(rest)
     if rest != [")"]:
@@ -122,7 +136,8 @@ def _pipeline(rest: list[str]) -> Pipeline:
         arguments = []
         while rest[-1][0] not in "|)":
             arguments.append(_operand(rest))
-        if not name and (pipeline or len(arguments) != 1):
+        is_first_value = not pipeline and len(arguments) == 1
+        if not name and not is_first_value:
             raise ValueError("expected one value, or a function and its arguments")
         pipeline.append(FunctionCall(name, arguments))
         if rest[-1] != "|":
@@ -133,10 +148,11 @@ def _pipeline(rest: list[str]) -> Pipeline:
 def _operand(rest: list[str]) -> Operand:
     word = rest.pop()
     if word == "(":
-        path = FieldPath(_pipeline(rest), rest.pop().split(".")[1:])
+        pipeline = _pipeline(rest)
+        _, *names = rest.pop().split(".")  # The token is `)`, or has fields as in `).Name`.
         if not rest:
             raise ValueError("the parentheses do not match")
-        return path
+        return FieldPath(pipeline, names)
     if word[0] == "`" and len(word) > 1:
         return word[1:-1]
     if _PATH.fullmatch(word):
@@ -146,19 +162,28 @@ def _operand(rest: list[str]) -> Operand:
         value: Operand = _CONSTANTS[word] if word in _CONSTANTS else json.loads(word, strict=False)
     except ValueError:
         raise ValueError(f"unexpected {word}") from None
+    # An escape can spell a lone surrogate, which UTF-8 cannot encode.
     return value.encode(errors="replace").decode() if isinstance(value, str) else value
 
 
 def _split(text: str) -> Iterator[tuple[str, str]]:
     """Yields each piece of literal text with the action after it, which is empty for comments and at the end."""
     position = 0
-    while (start := text.find("{{", position)) >= 0 and (end := text.find("}}", start)) >= 0:
-        literal, action, position = text[position:start], text[start + 2 : end], end + 2
+    while (start := text.find("{{", position)) >= 0:
+        end = text.find("}}", start)
+        if end < 0:
+            break
+        literal = text[position:start]
+        action = text[start + 2 : end]
+        position = end + 2
+        # A trim marker needs white space beside it, because `{{-3}}` is a number.
         if action.startswith("-") and action[1:2].isspace():
-            literal, action = literal.rstrip(), action[2:]
+            literal = literal.rstrip()
+            action = action[2:]
         if action.endswith("-") and action[-2:-1].isspace():
             action = action[:-2]
             while text[position : position + 1].isspace():
                 position += 1
-        yield literal, "" if action.startswith("/*") and action.endswith("*/") else action
+        is_comment = action.startswith("/*") and action.endswith("*/")
+        yield literal, "" if is_comment else action
     yield text[position:], ""

@@ -32,7 +32,8 @@ def anonymous_name(key: str, target: str) -> str:
 
 def creator_key(volume: str) -> str:
     """Returns the key of the container that created a volume, or "" if it is not anonymous."""
-    return match[1] if (match := _NAME.fullmatch(volume)) else ""
+    match = _NAME.fullmatch(volume)
+    return match[1] if match else ""
 
 
 def is_anonymous_of(team: str, volume: str, labels: Mapping[str, str]) -> bool:

@@ -80,7 +80,8 @@ def file_system_of(mount: Mount) -> FileSystem | None:
 
 def stores_data_on_node(mount: Mount) -> bool:
     """Returns whether a mount is a named volume whose data persists on one node only."""
-    if mount.type != MOUNT_TYPE_VOLUME or not mount.source or not is_local_driver(mount.volume.driver.name):
+    is_named_volume = mount.type == MOUNT_TYPE_VOLUME and mount.source
+    if not is_named_volume or not is_local_driver(mount.volume.driver.name):
         return False
     file_system = file_system_of(mount)
     return file_system is None or file_system.type not in {*NETWORK_TYPES, "tmpfs"}

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
+#: Docker's options for SELinux labels, and for shared files on macOS.
+_IGNORED: Final = ("z", "Z", "cached", "delegated", "consistent")
 
 
 class ShortVolume(NamedTuple):
@@ -34,13 +36,14 @@ def parse_volume(text: str) -> ShortVolume:
     read_only = no_copy = False
     propagation = ""
     unknown = []
-    for word in options.split(",") if options else ():
+    words = options.split(",") if options else []
+    for word in words:
         if word in ("ro", "rw"):
             read_only = word == "ro"
         elif word == "nocopy":
             no_copy = True
         elif word in PROPAGATIONS:
             propagation = word
-        elif word not in ("z", "Z", "cached", "delegated", "consistent"):
+        elif word not in _IGNORED:
             unknown.append(word)
     return ShortVolume(source, target, read_only, no_copy, propagation, tuple(unknown))
