@@ -180,6 +180,7 @@ def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> l
             directories.append(site.getusersitepackages())
     parts = []
     for directory in map(os.path.realpath, directories):
+        # The subdirectory `binds` is set aside for the data of bind mounts.
         if paths_overlap(path, directory) and not is_below(path, f"{directory}/binds"):
             inner = max(path, directory, key=len)
             parts.append(inner)
