@@ -16,8 +16,8 @@ from subprocess import DEVNULL, Popen
 from types import ModuleType
 from typing import Any, Final
 
-#: Neither the current directory (-P) nor PYTHONPATH (-E) can change what runs.
-_PYTHON: Final = (sys.executable, "-EPs" if sys.flags.no_user_site else "-EP")
+from orch_support.interpreter import PYTHON_MODULE
+
 _NOBODY: Final = 65534
 #: Subclasses come first.
 _REASONS: Final = {
@@ -37,7 +37,7 @@ async def run_child(module: str, request: bytes) -> tuple[int, bytes]:
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:
-            command = (*_PYTHON, "-m", module)
+            command = (*PYTHON_MODULE, module)
             process = Popen(command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=DEVNULL, cwd="/")  # noqa: ASYNC220
         try:
             ours.settimeout(0)
@@ -78,8 +78,9 @@ def network_reason(error: BaseException | None, more: Mapping[Any, str] | None =
     """Returns what an exception or one of its causes says about the network, or an empty string."""
     reasons = {**(more or {}), **_REASONS}
     while error is not None:
-        if known := next((text for kind, text in reasons.items() if isinstance(error, kind)), ""):
-            return known
+        for kind, text in reasons.items():
+            if isinstance(error, kind):
+                return text
         if isinstance(error, OSError) and error.errno:
             return os.strerror(error.errno).lower()
         error = error.__cause__ or error.__context__

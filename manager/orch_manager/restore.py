@@ -76,9 +76,8 @@ def restore(backup: Backup, now_unix_ms: int) -> Restored:
     node.role = node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
     node.certificate.CopyFrom(issue_to_node(cluster, node, new_request(key, node.id), now_unix_ms))
     identity = Identity(node.certificate.certificate_pem, key, trusted_roots(cluster.root_ca))
-    return Restored(
-        items if own is not None else [*items, node], cluster, node, identity, backup.header.index, backup.header.term
-    )
+    objects = items if own is not None else [*items, node]
+    return Restored(objects, cluster, node, identity, backup.header.index, backup.header.term)
 
 
 async def write(restored: Restored, state_dir: Path, address: str, spec: DatastoreSpec, *, overwrite: bool) -> None:

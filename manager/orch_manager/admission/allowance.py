@@ -81,7 +81,10 @@ class Allowance:
         """
         if not self._team.name:
             return
-        found = {_mention(spec): excesses for spec in specs if (excesses := [*self.excesses(spec), *self._name(spec)])}
+        found = {}
+        for spec in specs:
+            if excesses := [*self.excesses(spec), *self._name(spec)]:
+                found[_mention(spec)] = excesses
         if not found:
             return
         everything = [excess for excesses in found.values() for excess in excesses]
@@ -101,7 +104,8 @@ class Allowance:
         kind, name = OWNED_KINDS[type(spec)], spec.annotations.name
         owner = owner_by_name(self._reader, kind, name)
         is_default_network = kind is Network and name == defaults.STANDALONE_NETWORK
-        if owner != self._team.name and (owner != ADMINISTRATORS or is_default_network):
+        is_relied_on = owner != ADMINISTRATORS or is_default_network
+        if owner != self._team.name and is_relied_on:
             yield Excess(f"a name of {describe_owner(owner)}")
 
     def _used_ports(self, specs: Iterable[Any]) -> set[int]:
@@ -158,6 +162,7 @@ class Allowance:
                 continue
             if any(lists_port(other, port) for other in all_teams(self._reader).values()):
                 yield Excess(f"port {port} of another team")
+            # A team's list of ports replaces the default range.
             elif self._team.ports or port < defaults.TEAM_FIRST_PORT or is_source_port:
                 yield Excess(f"port {port}", "--ports", str(port))
 
@@ -165,7 +170,7 @@ class Allowance:
         required = required_by_container(ContainerSpec(), required_features(spec))
         yield from self._privileges(required)
         rest = copy.deepcopy(spec)
-        if required:
+        if required:  # the privileges stand for these settings, so they are not judged twice
             rest.ClearField("driver")
             rest.ClearField("driver_options")
         yield from _settings(escalations(rest))
@@ -235,13 +240,11 @@ class Allowance:
         if not placeholder:
             return volume_owner(self._reader, source) == self._team.name
         # A placeholder can expand to anything, so the team must have every name that starts like this one.
-        return (
-            name_owner(all_teams(self._reader), source) == self._team.name
-            and not any(entry.startswith(start) for entry in self._team.reserved_names)
-            and all(
-                item.team == self._team.name for item in self._reader.all(Volume) if name_of(item).startswith(start)
-            )
-        )
+        if name_owner(all_teams(self._reader), source) != self._team.name:
+            return False
+        if any(entry.startswith(start) for entry in self._team.reserved_names):
+            return False
+        return all(item.team == self._team.name for item in self._reader.all(Volume) if name_of(item).startswith(start))
 
 
 def volume_owner(reader: StoreReader, name: str) -> str:
@@ -251,8 +254,10 @@ def volume_owner(reader: StoreReader, name: str) -> str:
         return owner_by_name(reader, Volume, name)
     if creator := reader.get(Service, key) or reader.get(Task, key):
         return creator.team
-    containers = (item for item in queries.containers(reader) if item.team)
-    return next((item.team for item in containers if name in volume_sources(item.spec.task)), ADMINISTRATORS)
+    for container in queries.containers(reader):
+        if container.team and name in volume_sources(container.spec.task):
+            return container.team
+    return ADMINISTRATORS
 
 
 def network_needs(reader: StoreReader, spec: TaskSpec, new_networks: Mapping[str, NetworkSpec]) -> Iterator[str]:

@@ -14,12 +14,15 @@ def keep_count(spec: ServiceSpec, current: Service | None) -> str:
     Returns:
         A warning if that is not the count in the spec, or an empty string.
     """
-    if not spec.HasField("autoscale") or not (wanted := spec.mode.replicated.replicas):
+    wanted = spec.mode.replicated.replicas
+    if not spec.HasField("autoscale") or not wanted:
         return ""
-    count = clamped(spec.autoscale, (current or Service()).spec.mode.replicated.replicas or wanted)
-    spec.mode.replicated.replicas, name = count, spec.annotations.name
-    if current is None or wanted in (count, current.spec.mode.replicated.replicas):
+    stored = current.spec.mode.replicated.replicas if current else 0
+    count = clamped(spec.autoscale, stored or wanted)
+    spec.mode.replicated.replicas = count
+    if current is None or wanted in (count, stored):
         return ""
+    name = spec.annotations.name
     return f"service {name} is autoscaled, so its replica count is {count}, not {wanted}: `orch service scale` sets it"
 
 

@@ -29,7 +29,8 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
     """Returns the spec with equivalent parts replaced by their stored form, so that they compare as unchanged."""
     if spec == current:
         return spec
-    new, old, result = _canonical(spec), _canonical(current), copy_spec(spec)
+    new, old = _canonical(spec), _canonical(current)
+    result = copy_spec(spec)
     for placement in (new.task.placement, old.task.placement):
         placement.ClearField("team_constraints")  # admission sets them afterwards
     if new.task.container.image_digest == old.task.container.image_digest:

@@ -32,9 +32,13 @@ def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: 
         InvalidArgument: the name is too long.
     """
     template = spec.task.container.hostname
-    if not template or not (problem := _first_problem(reader, spec)):
+    if not template:
         return
-    if previous is None or previous.task.container.hostname != template or not _first_problem(reader, previous):
+    problem = _first_problem(reader, spec)
+    if not problem:
+        return
+    is_old_problem = previous and previous.task.container.hostname == template and _first_problem(reader, previous)
+    if not is_old_problem:
         raise InvalidArgument(what, f"{mention(spec)}: {problem}", "give it a shorter hostname")
 
 
@@ -56,10 +60,14 @@ def sample_task(spec: ServiceSpec) -> Task:
 def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
     task = sample_task(spec)
     constraints = constraints_of(spec.task)
-    template, first = spec.task.container.hostname, ""
-    for node in reader.all(Node) if ".Node" in template else ():
-        if not first_violated(constraints, node):
-            if not (problem := hostname_problem(expand(template, task, NodeFacts.of(node)))):
+    template = spec.task.container.hostname
+    first = ""
+    if ".Node" in template:  # otherwise the name is the same on every node
+        for node in reader.all(Node):
+            if first_violated(constraints, node):
+                continue
+            problem = hostname_problem(expand(template, task, NodeFacts.of(node)))
+            if not problem:
                 return ""
             first = first or problem
     return first or hostname_problem(expand(template, task, SAMPLE_NODE))

@@ -48,10 +48,11 @@ def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSp
     before = {name: _port_count(item.spec, item) for name, item in services.items()}
     after = {spec.annotations.name: _port_count(spec, services.get(spec.annotations.name, Service())) for spec in specs}
     total = sum((before | after).values())
-    if total > max(defaults.TEAM_PORTS, sum(before.values())):
+    if total > max(defaults.TEAM_PORTS, sum(before.values())):  # a team above the limit may keep what it has
         why = f"team {team} may publish {defaults.TEAM_PORTS} ports in total, and would have {total}"
         raise PermissionDenied(what, why, "publish fewer ports")
-    foreign, current = PortIndex(), set()
+    foreign = PortIndex()
+    current = set()
     for service in reader.all(Service):
         for port in held_ports(service):
             if service.team == team:

@@ -36,13 +36,15 @@ def problems(spec: NetworkSpec) -> Iterator[str]:
     if options is None:
         yield f"unknown driver '{spec.driver}': use overlay, bridge, macvlan or ipvlan"
         return
+    is_overlay = spec.driver in ("", "overlay")
     for key, value in spec.driver_options.items():
         if key not in options:
-            known = ", ".join(("mtu", *(("encrypted",) if spec.driver in ("", "overlay") else ()), *options))
+            fields = ("mtu", "encrypted") if is_overlay else ("mtu",)
+            known = ", ".join((*fields, *options))
             yield f"unknown option '{key}': {spec.driver or 'overlay'} networks support {known}"
         elif options[key] and value not in options[key]:
             yield f"unknown {key} '{value}': use one of {', '.join(options[key])}"
-    if spec.encrypted and spec.driver not in ("", "overlay"):
+    if spec.encrypted and not is_overlay:
         yield f"a {spec.driver} network cannot be encrypted: only overlay networks support encryption"
     if spec.driver in DIRECT_DRIVERS:
         yield from _direct(spec)
@@ -54,9 +56,9 @@ def _direct(spec: NetworkSpec) -> Iterator[str]:
         yield f"a {spec.driver} network needs the option parent, the host interface that its tasks attach to"
     elif len(parent) > _LINK_NAME_LENGTH or any(character.isspace() or character in "/:" for character in parent):
         yield f"parent '{parent}' is not a valid interface name"
-    subnets = [pool.subnet for pool in spec.ipam.pools if pool.subnet]
+    with_subnet = {"IPv6" if ":" in pool.subnet else "IPv4" for pool in spec.ipam.pools if pool.subnet}
     for family, is_enabled in (("IPv4", not spec.disable_ipv4), ("IPv6", spec.enable_ipv6)):
-        if is_enabled and not any((":" in subnet) is (family == "IPv6") for subnet in subnets):
+        if is_enabled and family not in with_subnet:
             yield (
                 f"a {spec.driver} network needs the {family} subnet of its parent interface, ideally with an ip_range"
             )

@@ -34,29 +34,44 @@ def _pods(
 ) -> Iterator[list[ServiceSpec]]:
     """Yields the members of each pod that a request touches, as they will be. The owner comes first."""
     written = {spec.annotations.name: current for spec, current in writes}
-    stored = (
-        mate for spec, old in writes for mate in pod_services(reader, Service(id=old.id if old else "", spec=spec))
-    )
-    kept = [mate.spec for mate in stored if not mate.pending_delete and mate.spec.annotations.name not in pruned]
-    stacks: dict[str | None, dict[str, ServiceSpec]] = {}
-    for spec in {spec.annotations.name: spec for spec in (*kept, *(spec for spec, _ in writes))}.values():
-        stacks.setdefault(spec.annotations.labels.get(NAMESPACE_LABEL), {})[spec.annotations.name] = spec
-    for specs in stacks.values():
+    for specs in _specs_by_stack(reader, writes, pruned):
         pods: dict[str, list[ServiceSpec]] = {}
         for name, spec in specs.items():
-            if partners := partners_of(spec, specs):
-                is_new = name in written and partner_of((written[name] or Service()).spec.task) != partners[0]
-                if (is_new or partners[0] in specs) and (problem := partner_problem(spec, specs)):
-                    raise FailedPrecondition(what, f"service {name}: {problem}")
-                pods.setdefault(partners[-1], []).append(spec)
-                if len(pods[partners[-1]]) >= defaults.POD_SERVICES:
-                    raise FailedPrecondition(what, f"service {name}: {TOO_LARGE}")
+            partners = partners_of(spec, specs)
+            if not partners:
+                continue
+            partner, owner = partners[0], partners[-1]
+            is_new = name in written and partner_of((written[name] or Service()).spec.task) != partner
+            # A sharer whose partner has been removed can still be changed.
+            if (is_new or partner in specs) and (problem := partner_problem(spec, specs)):
+                raise FailedPrecondition(what, f"service {name}: {problem}")
+            pods.setdefault(owner, []).append(spec)
+            if len(pods[owner]) >= defaults.POD_SERVICES:
+                raise FailedPrecondition(what, f"service {name}: {TOO_LARGE}")
         yield from ([specs[name], *sharers] for name, sharers in pods.items() if name in specs)
 
 
+def _specs_by_stack(
+    reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], pruned: Collection[str]
+) -> Iterable[dict[str, ServiceSpec]]:
+    """Returns for each stack the written specs and those that stay in their pods, by name."""
+    specs = {}
+    for spec, old in writes:
+        for mate in pod_services(reader, Service(id=old.id if old else "", spec=spec)):
+            if not mate.pending_delete and mate.spec.annotations.name not in pruned:
+                specs[mate.spec.annotations.name] = mate.spec
+    specs |= {spec.annotations.name: spec for spec, _ in writes}
+    stacks: dict[str | None, dict[str, ServiceSpec]] = {}
+    for name, spec in specs.items():
+        stacks.setdefault(spec.annotations.labels.get(NAMESPACE_LABEL), {})[name] = spec
+    return stacks.values()
+
+
 def _admit_pod(pod: Sequence[ServiceSpec], written: Mapping[str, Service | None], what: str) -> list[str]:
-    (owner, *sharers), members = pod, {spec.annotations.name: spec for spec in pod}
-    absent, warnings = sorted(members.keys() - written.keys()), []
+    owner, *sharers = pod
+    members = {spec.annotations.name: spec for spec in pod}
+    starts_first = owner.update.order == UPDATE_ORDER_START_FIRST
+    warnings = []
     for name in sorted(members.keys() & written.keys()):
         spec, old = members[name], (written[name] or Service()).spec
         if spec is owner:
@@ -64,12 +79,12 @@ def _admit_pod(pod: Sequence[ServiceSpec], written: Mapping[str, Service | None]
             continue
         unchanged = old.mode.replicated.replicas if written[name] else defaults.REPLICAS
         is_scaled = spec.mode != owner.mode and spec.mode.replicated.replicas != unchanged
-        if is_scaled and owner.annotations.name in absent:
+        if is_scaled and owner.annotations.name not in written:
             raise FailedPrecondition(what, f"service {name}: {count_problem(spec)}")
         spec.mode.CopyFrom(owner.mode)
-        if spec.update.order == UPDATE_ORDER_START_FIRST != owner.update.order:
+        if spec.update.order == UPDATE_ORDER_START_FIRST and not starts_first:
             warnings.append(f"service {name} is replaced with its pod: set start-first on {owner.annotations.name}")
-    if owner.update.order == UPDATE_ORDER_START_FIRST or owner.HasField("canary"):
+    if starts_first or owner.HasField("canary"):
         for spec in filter(exclusive_volume, sharers):
             why = f"two tasks of {spec.annotations.name} would write to volume {exclusive_volume(spec)} during updates"
             advice = f"remove start-first and canary from {owner.annotations.name}, or set start-first on both"

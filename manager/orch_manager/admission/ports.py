@@ -9,7 +9,7 @@ from typing import Final
 from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.containers import is_stopped_container, taken_ports
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.entrances import held_routes, port_name, ports_among
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
@@ -17,7 +17,7 @@ from orch_model.services.modes import mention
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
-from orch_proto.objects_pb2 import Cluster, Node, Service, Stack
+from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PORT_PROTOCOL_UDP, PortConfig, PublishMode
 from orch_rpc.addresses import parse_address
@@ -51,20 +51,16 @@ class PortCheck:
     @cached_property
     def _reserved(self) -> dict[tuple[int, int], str]:
         """What orch itself uses each protocol and port for. Any node may become a manager later."""
-        cluster = next(iter(self._reader.all(Cluster)), Cluster())
-        addresses = [address for node in self._reader.find(Node, manages=True) if (address := node.manager.address)]
+        cluster = cluster_of(self._reader)
+        managers = [node for node in self._reader.find(Node, manages=True) if node.manager.address]
         tcp = {
             defaults.DOCKER_TLS_PORT: "the Docker API",
             defaults.PAGE_PORT: "the web page",
             defaults.NODE_METRICS_PORT: "the metrics of nodes",
             defaults.MANAGER_METRICS_PORT: "the metrics of managers",
         }
-        tcp |= {
-            node.description.page_port: "the web page"
-            for node in self._reader.find(Node, manages=True)
-            if node.manager.address and node.description.page_port
-        }
-        for port in {defaults.MANAGER_PORT, *(parse_address(address).port for address in addresses)}:
+        tcp |= {node.description.page_port: "the web page" for node in managers if node.description.page_port}
+        for port in {defaults.MANAGER_PORT, *(parse_address(node.manager.address).port for node in managers)}:
             tcp |= {port: "the managers", port + defaults.JOIN_PORT_OFFSET: "nodes that join the cluster"}
         udp = dict.fromkeys(data_path_ports(cluster.spec.network.data_path_port), "overlay traffic")
         by_protocol = ((PORT_PROTOCOL_TCP, tcp), (PORT_PROTOCOL_UDP, udp))
@@ -84,22 +80,34 @@ class PortCheck:
         for port in ports:
             subject = "port is already allocated:" if starts else f"{mention(spec)}: port"
             subject += f" {port_name(port)}"
-            if use := self._reserved.get(host_port_of(port)[1:]):
+            _, protocol, number = host_port_of(port)
+            if use := self._reserved.get((protocol, number)):
                 raise FailedPrecondition(what, f"{subject} is reserved for {use}", "publish another port")
             if is_stopped and not starts:
                 continue
             if other := self._reader.get(Service, self._taken.owner_of(port, current.id if current else "")):
-                owner = other.spec.annotations.name
-                more = " (which is being removed)" if other.pending_delete else ""
-                advice = f"publish another port, or remove {owner} first"
-                if host_port_of(port) in map(host_port_of, ports_among(other.entrances)) and not more:
-                    more, advice = " until its release has ended", "publish another port, or wait for that release"
-                raise FailedPrecondition(what, f"{subject} is published by {mention(other.spec)}{more}", advice)
-        for port in (port for port in spec.endpoint.ports if port.range_last):
-            uses = self._reserved | {(PORT_PROTOCOL_TCP, number): "routes" for number in ROUTE_PORTS}
-            for (protocol, number), use in uses.items():
-                if protocol == host_port_of(port)[1] and port.range_first <= number <= port.range_last:
-                    raise FailedPrecondition(what, f"port {number} is reserved for {use}", "publish another range")
+                raise _port_conflict(what, subject, port, other)
+        for port in spec.endpoint.ports:
+            if port.range_last:
+                self._check_range(port, what)
+
+    def _check_range(self, port: PortConfig, what: str) -> None:
+        _, own_protocol, _ = host_port_of(port)
+        uses = self._reserved | {(PORT_PROTOCOL_TCP, number): "routes" for number in ROUTE_PORTS}
+        for (protocol, number), use in uses.items():
+            if protocol == own_protocol and port.range_first <= number <= port.range_last:
+                raise FailedPrecondition(what, f"port {number} is reserved for {use}", "publish another range")
+
+
+def _port_conflict(what: str, subject: str, port: PortConfig, owner: Service) -> FailedPrecondition:
+    why = f"{subject} is published by {mention(owner.spec)}"
+    advice = f"publish another port, or remove {owner.spec.annotations.name} first"
+    if owner.pending_delete:
+        why += " (which is being removed)"
+    elif host_port_of(port) in map(host_port_of, ports_among(owner.entrances)):
+        why += " until its release has ended"
+        advice = "publish another port, or wait for that release"
+    return FailedPrecondition(what, why, advice)
 
 
 def new_ports(spec: ServiceSpec, current: Service | None) -> list[PortConfig]:
@@ -128,13 +136,16 @@ def ports_to_try(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tupl
     As in Docker, a standalone container needs its ports only when it starts, and its node checks them then. The proxy
     gives up its ports with the last route.
     """
-    return [
-        (spec.annotations.name, port)
-        for spec in specs
-        if not spec.task.HasField("standalone")
-        for port in new_ports(spec, next(iter(reader.find(Service, name=spec.annotations.name)), None))
-        if not (is_route_port(port) and has_routes(reader))
-    ]
+    found = []
+    for spec in specs:
+        if spec.task.HasField("standalone"):
+            continue
+        current = next(iter(reader.find(Service, name=spec.annotations.name)), None)
+        for port in new_ports(spec, current):
+            is_held_by_proxy = is_route_port(port) and has_routes(reader)
+            if not is_held_by_proxy:
+                found.append((spec.annotations.name, port))
+    return found
 
 
 async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:

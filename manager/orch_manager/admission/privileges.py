@@ -36,7 +36,7 @@ def check_not_denied(
         if not required:
             continue
         denied = sorted({first_denied(node.description.denied_privileges, required) for node in reader.all(Node)})
-        if denied and all(denied):
+        if denied and all(denied):  # a node that denies none of them adds an empty string
             current_call().privileges = tuple(denied)
             why = f"{mention(spec)} asks for {', '.join(denied)}, and no node allows that"
             raise PolicyRefusal(what, why, HOW_TO_LIFT)

@@ -33,7 +33,8 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str)
         PolicyRefusal: a quota would be exceeded, or a service under a memory quota has no memory limit.
     """
     services = [item for item in changed if isinstance(item, Service)]
-    for team in (team_of(reader, name) for name in sorted({service.team for service in services})):
+    for name in sorted({service.team for service in services}):
+        team = team_of(reader, name)
         if not has_quota(team):
             continue
         new = {service.id: service for service in services if service.team == team.name}
@@ -75,8 +76,11 @@ def requested_usage(reader: StoreReader, services: Collection[Service]) -> Usage
     total = Usage()
     count_nodes = cache(lambda constraints: sum(not first_violated(constraints, node) for node in reader.all(Node)))
     specs = {service.spec.annotations.name: service.spec for service in services}
-    for service in (service for service in services if not service.pending_delete):
-        owner = next((specs[name] for name in partners_of(service.spec, specs)[-1:] if name in specs), service.spec)
+    for service in services:
+        if service.pending_delete:
+            continue
+        partners = partners_of(service.spec, specs)
+        owner = specs.get(partners[-1], service.spec) if partners else service.spec
         tasks = most_tasks(owner)  # a sharer grows with its pod
         if is_global(service):
             tasks = count_nodes(constraints_of(service.spec.task))

@@ -48,8 +48,6 @@ class ReservationCheck:
 def _format_amount(label: str, value: int) -> str:
     if label != "memory":
         return f"{value / 1e9:g}"
-    return (
-        f"{value / (1024 * defaults.MIB):.1f} GiB"
-        if value >= 1024 * defaults.MIB
-        else f"{value / defaults.MIB:.0f} MiB"
-    )
+    if value >= 1024 * defaults.MIB:
+        return f"{value / (1024 * defaults.MIB):.1f} GiB"
+    return f"{value / defaults.MIB:.0f} MiB"

@@ -62,10 +62,12 @@ def check_route_nodes(
     if not any(spec.endpoint.routes for spec in after):
         return []
     nodes = ingress_nodes(reader)
-    for spec in after if adds_route else specs.values():
+    # A new route can conflict with any service. Without one, only the request's own ports are new.
+    suspects = after if adds_route else specs.values()
+    for spec in suspects:
         name = spec.annotations.name
         for port in (port.published_port for port in spec.endpoint.ports if _blocks_proxy(spec, port, nodes)):
-            if name in specs and not adds_route:
+            if not adds_route:
                 reason = f"{mention(spec)}: port {port}/tcp serves the cluster's routes"
                 raise FailedPrecondition(what, reason, "publish another port, or use a service with a route")
             is_named = name in specs or current_call().caller.may_see(stored[name].team)
@@ -91,8 +93,10 @@ def _node_warnings(nodes: Sequence[Node], what: str) -> list[str]:
     asked = [node.description for node in nodes if node.id not in down]
     problems = [f"{node.hostname} cannot serve routes: {node.route_problem}" for node in asked if node.route_problem]
     if problems and len(problems) == len(asked):
-        raise FailedPrecondition(what, problems[0] + ("; nor can any other node" if problems[1:] else ""))
-    return problems[:3] + [f"{len(problems) - 3} more nodes cannot serve routes: see orch status"] * (len(problems) > 3)
+        raise FailedPrecondition(what, problems[0] + ("; nor can any other node" if len(problems) > 1 else ""))
+    if len(problems) > 3:
+        return [*problems[:3], f"{len(problems) - 3} more nodes cannot serve routes: see orch status"]
+    return problems
 
 
 async def check_proxy_ports(

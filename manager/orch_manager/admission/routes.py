@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from orch_manager.admission.route_nodes import check_route_nodes
 from orch_manager.state.own_certificates import read_own_certificate
@@ -38,6 +39,14 @@ class RequestContext:
     pruned: Collection[str] = ()
 
 
+class _Load(NamedTuple):
+    """What one service asks of the proxy."""
+
+    #: Each is a host and a path.
+    routes: set[tuple[str, str]]
+    tasks: int
+
+
 def admit_routes(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], what: str, request: RequestContext
 ) -> list[str]:
@@ -59,10 +68,8 @@ def admit_routes(
     ]
     warnings: list[str] = []
     if old != new or (new and request.pruned):
-        before, after = (
-            Claims(reader),
-            Claims(reader, {*request.pruned, *(spec.annotations.name for spec, _ in writes)}),
-        )
+        replaced = {*request.pruned, *(spec.annotations.name for spec, _ in writes)}
+        before, after = Claims(reader), Claims(reader, replaced)
         for claim in new:
             if rival := after.rival(claim):
                 raise FailedPrecondition(what, *_conflict(claim, rival, request))
@@ -107,7 +114,7 @@ def _check_totals(
 ) -> None:
     """Leaves room for other stacks in the CA's rate limits and in the proxy. Only increases are checked."""
     written = {spec.annotations.name: _load(reader, spec, current, request) for spec, current in writes}
-    if not any(routes for routes, _ in written.values()):
+    if not any(load.routes for load in written.values()):
         return
     stored = {
         item.spec.annotations.name: _load(reader, item.spec, item, request)
@@ -115,14 +122,7 @@ def _check_totals(
         if not item.pending_delete
     }
     # A pruned service counts, because it keeps its routes until the release has succeeded.
-    before, after = (
-        (
-            len({host for routes, _ in loads for host, _ in routes}),
-            len({route for routes, _ in loads for route in routes}),
-            sum(len(routes) * tasks for routes, tasks in loads),
-        )
-        for loads in (stored.values(), (stored | written).values())
-    )
+    before, after = _totals(stored.values()), _totals((stored | written).values())
     limits = (defaults.TEAM_HOSTS, defaults.TEAM_ROUTES, defaults.TEAM_SERVERS)
     for noun, had, has, limit in zip(("hosts", "routes", "routes times tasks"), before, after, limits, strict=True):
         if has > max(limit, had):
@@ -130,9 +130,14 @@ def _check_totals(
             raise PermissionDenied(what, reason, "remove some first", denial=Denial.QUOTA)
 
 
-def _load(
-    reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext
-) -> tuple[set[tuple[str, str]], int]:
+def _totals(loads: Collection[_Load]) -> tuple[int, int, int]:
+    """Returns the numbers of hosts, of routes, and of servers in the proxy."""
+    routes = {route for load in loads for route in load.routes}
+    hosts = {host for host, _ in routes}
+    return len(hosts), len(routes), sum(len(load.routes) * load.tasks for load in loads)
+
+
+def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> _Load:
     """Returns a service's hosts and paths, with those that it keeps or a rollback could restore, and its tasks."""
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
@@ -143,7 +148,7 @@ def _load(
         # In a deploy, another service may restart this one, renew its pod or take over its routes.
         may_keep = request.stack or needs_new_tasks(current.spec, spec)
         routes += held_routes(current) if may_keep else routes_among(current.entrances)
-    return {(route.host, route.path) for route in routes}, tasks
+    return _Load({(route.host, route.path) for route in routes}, tasks)
 
 
 def _check_certificate(
@@ -179,7 +184,8 @@ def _certificate_problem(data: bytes, host: str, now_ms: int) -> str:
 
 def _check_same_certificate(claim: Claim, claims: Claims, what: str) -> None:
     route = claim.route
-    if (other := claims.certificates.get(route.host, claim)).route.certificate_id != route.certificate_id:
+    other = claims.certificates.get(route.host, claim)
+    if other.route.certificate_id != route.certificate_id:
         services = " and ".join(sorted({other.service, claim.service}))
         reason = f"the routes of {services} have different certificates for {route.host}"
         raise InvalidArgument(what, reason, "name it in one route only: it serves all paths of the host")
@@ -188,14 +194,24 @@ def _check_same_certificate(claim: Claim, claims: Claims, what: str) -> None:
 def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> None:
     """Refuses loops. Trying each redirect's own path is enough: a loop's longest path matches all its routes."""
     for first in (claim.route for claim in claims if claim.route.redirect):
-        chain = [first]
-        while len(chain) <= defaults.ROUTE_REDIRECTS:
-            if (route := claims.match(chain[-1].redirect, first.path)) is None or not route.redirect:
-                break
-            chain.append(route)
-        else:
-            if first.host not in changed and chain[-1] not in chain[:-1]:
-                continue  # anybody can point a long chain at a host
-            if own := next((route for route in chain if route.host in changed or route.redirect in changed), None):
-                reason = f"the redirect from {route_name(own)} to {own.redirect} leads into a loop"
+        chain = _redirect_chain(claims, first)
+        if len(chain) <= defaults.ROUTE_REDIRECTS:
+            continue
+        is_loop = chain[-1] in chain[:-1]
+        if not is_loop and first.host not in changed:
+            continue  # anybody can point a long chain at a host
+        for route in chain:
+            if route.host in changed or route.redirect in changed:
+                reason = f"the redirect from {route_name(route)} to {route.redirect} leads into a loop"
                 raise InvalidArgument(what, reason, "redirect to a host that a service answers")
+
+
+def _redirect_chain(claims: Claims, first: Route) -> list[Route]:
+    """Returns the redirects that a request passes, up to one more than the limit."""
+    chain = [first]
+    while len(chain) <= defaults.ROUTE_REDIRECTS:
+        route = claims.match(chain[-1].redirect, first.path)
+        if route is None or not route.redirect:
+            break
+        chain.append(route)
+    return chain

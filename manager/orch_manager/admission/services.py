@@ -103,7 +103,7 @@ def completed_spec(
         OrchError: a reference cannot be resolved, or a hidden password cannot be restored.
     """
     spec = copy_spec(desired)
-    spec.task.ClearField("grants")
+    spec.task.ClearField("grants")  # only 0.1.0 stored them
     spec.task.pod_version = current.spec.task.pod_version if current else 0
     container = spec.task.container
     if not spec.mode.WhichOneof("mode"):
@@ -120,9 +120,10 @@ def completed_spec(
     for config in container.configs:
         config.config_id, name = find(Config, config.config_id, config.config_name)
         config.config_name = config.config_name or name
-    for route in (route for route in spec.endpoint.routes if route.certificate or route.certificate_id):
-        route.certificate_id, name = find(Secret, route.certificate_id, route.certificate)
-        route.certificate = route.certificate or name
+    for route in spec.endpoint.routes:
+        if route.certificate or route.certificate_id:
+            route.certificate_id, name = find(Secret, route.certificate_id, route.certificate)
+            route.certificate = route.certificate or name
     inherit_drivers(reader, container, defined=defined_volumes)
     restore_passwords(container, (model_of(reader, spec, current) or Service()).spec.task.container)
     return spec
@@ -152,13 +153,16 @@ def admit_services(
     Raises:
         OrchError: a service is refused.
     """
-    networks, reservations = dict(new_networks or {}), ReservationCheck(reader)
-    ports = PortCheck(reader, _stack_name(reader, writes, request), [write.spec for write in writes], request.pruned)
+    specs = [write.spec for write in writes]
+    changes = [(write.spec, write.current) for write in writes]
+    networks = dict(new_networks or {})
+    reservations = ReservationCheck(reader)
+    ports = PortCheck(reader, _stack_name(reader, writes, request), specs, request.pruned)
     models = [model_of(reader, write.spec, write.current) for write in writes]
     # This comes first, because later errors describe the objects that the specs name.
-    owner_warnings = _admit_for_owner(reader, [write.spec for write in writes], request.team, networks, what)
-    kept = [(write, keep_count(write.spec, write.current)) for write in writes if not write.is_scale]
-    pod_warnings = admit_pods(reader, [(write.spec, write.current) for write in writes], what, request.pruned)
+    owner_warnings = _admit_for_owner(reader, specs, request.team, networks, what)
+    count_warnings = _keep_autoscaled_counts(writes, request)
+    pod_warnings = admit_pods(reader, changes, what, request.pruned)
     for write, model in zip(writes, models, strict=True):
         previous = write.current.spec if write.current else None
         if write.current:
@@ -179,21 +183,48 @@ def admit_services(
     _check_dependencies(reader, writes, what)
     # A service must be able to shrink after the nodes have denied its privileges.
     check_not_denied(reader, (write.spec for write in writes if not write.only_scales), networks, what)
-    warnings = admit_routes(reader, [(write.spec, write.current) for write in writes], what, request)
-    warnings += [warning for write, warning in kept if warning and not (write.from_file or request.is_rollback)]
-    warnings += _release_warnings(writes, models)
-    return [*warnings, *owner_warnings, *pod_warnings, *_idleness_warnings(writes)] + [
-        f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
-        for write in writes
-        for descriptor in (preference.spread_descriptor for preference in write.spec.task.placement.preferences)
-        if preference_problem(descriptor)
+    route_warnings = admit_routes(reader, changes, what, request)
+    return [
+        *route_warnings,
+        *count_warnings,
+        *_release_warnings(writes, models),
+        *owner_warnings,
+        *pod_warnings,
+        *_idleness_warnings(writes),
+        *_preference_warnings(writes),
     ]
+
+
+def _keep_autoscaled_counts(writes: Sequence[ServiceWrite], request: RequestContext) -> list[str]:
+    """Edits the specs. Returns warnings, except for a count that only came along with a file or an earlier version."""
+    warnings = []
+    for write in writes:
+        if write.is_scale:
+            continue
+        warning = keep_count(write.spec, write.current)
+        came_along = write.from_file or request.is_rollback
+        if warning and not came_along:
+            warnings.append(warning)
+    return warnings
+
+
+def _preference_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:
+    for write in writes:
+        for preference in write.spec.task.placement.preferences:
+            if preference_problem(preference.spread_descriptor):
+                yield (
+                    f"service {write.name}: the placement preference {preference.spread_descriptor!r} has no effect: "
+                    "spread over node.labels.NAME"
+                )
 
 
 def _stack_name(reader: StoreReader, writes: Sequence[ServiceWrite], request: RequestContext) -> str:
     """Returns the stack of all the services, or an empty string."""
     owners = {owner_after(reader, write.spec, write.current, request) for write in writes}
-    return next((owner.name for owner in owners if owner.kind == "stack" and len(owners) == 1), "")
+    if len(owners) != 1:
+        return ""
+    (owner,) = owners
+    return owner.name if owner.kind == "stack" else ""
 
 
 def _admit_for_owner(
@@ -246,15 +277,16 @@ def _check_change(current: Service, spec: ServiceSpec, what: str) -> None:
         )
     if spec.annotations.name != name and not is_standalone(current):
         raise InvalidArgument(what, "a service cannot change its name", "create another service")
-    old, new = (
-        "a standalone container"
-        if item.task.HasField("standalone")
-        else (item.mode.WhichOneof("mode") or "replicated").replace("_", "-")
-        for item in (current.spec, spec)
-    )
+    old, new = _mode_name(current.spec), _mode_name(spec)
     if old != new:
         advice = f"give the new one another name, or remove this one first: orch service rm {name}"
         raise FailedPrecondition(what, f"service {name} is {old} and cannot become {new}", advice)
+
+
+def _mode_name(spec: ServiceSpec) -> str:
+    if spec.task.HasField("standalone"):
+        return "a standalone container"
+    return (spec.mode.WhichOneof("mode") or "replicated").replace("_", "-")
 
 
 def _check_networks(
@@ -268,15 +300,17 @@ def _check_networks(
     owners: dict[tuple[str, str], str] = {}
     taken = TakenAddresses(reader, pruned)
     for write in writes:
+        service_id = write.current.id if write.current else ""
         try:
-            check_attachments(reader, write.spec, new_networks, write.current.id if write.current else "", taken)
+            check_attachments(reader, write.spec, new_networks, service_id, taken)
             if _takes_addresses(reader, write):
-                taken.check_container(write.spec, write.current.id if write.current else "")
+                taken.check_container(write.spec, service_id)
         except AllocationError as error:
             raise FailedPrecondition(what, f"{mention(write.spec)}: {error}", error.advice) from error
         for attachment in write.spec.task.networks:
             for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
-                if (owner := owners.setdefault((attachment.target, address), write.name)) != write.name:
+                owner = owners.setdefault((attachment.target, address), write.name)
+                if owner != write.name:
                     reason = f"{mention(write.spec)}: address {address} is also requested by service {owner}"
                     raise FailedPrecondition(what, reason, "choose another one")
 

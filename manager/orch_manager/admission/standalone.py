@@ -83,7 +83,8 @@ def is_starting(spec: ServiceSpec, current: Service | None) -> bool:
 def check_ports_on_node(reader: StoreReader, container: Service, what: str) -> None:
     """Refuses to start a container while a task on its node has one of its ports."""
     own = task_states.newest(reader.find(Task, service_id=container.id))
-    if own is None or not own.node_id or not (ports := host_ports(container.endpoint.ports)):
+    ports = host_ports(container.endpoint.ports)
+    if own is None or not own.node_id or not ports:
         return
     taken = PortIndex()
     for task in reader.find(Task, node_id=own.node_id):
@@ -93,5 +94,6 @@ def check_ports_on_node(reader: StoreReader, container: Service, what: str) -> N
     for port in ports:
         if holder := reader.get(Task, next(taken.clashes(port), "")):
             name = slot_name(holder) if is_visible(reader, holder) else "another stack"
-            reason = f"port is already allocated: {name} has port {port[2]} on this node"
+            _, _, number = port
+            reason = f"port is already allocated: {name} has port {number} on this node"
             raise FailedPrecondition(what, reason, "stop it, or publish another port")

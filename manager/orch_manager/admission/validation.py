@@ -100,7 +100,12 @@ def stack(spec: StackSpec) -> Problems:
 
 def _duplicates(values: Iterable[_Value]) -> list[_Value]:
     seen: set[_Value] = set()
-    return [value for value in values if value in seen or seen.add(value)]  # type: ignore[func-returns-value]
+    repeated = []
+    for value in values:
+        if value in seen:
+            repeated.append(value)
+        seen.add(value)
+    return repeated
 
 
 def service(spec: ServiceSpec) -> Problems:
@@ -127,12 +132,11 @@ def service(spec: ServiceSpec) -> Problems:
     yield from _task_totals([spec])
     if (spec.task.networks or spec.endpoint.ports) and most_tasks(spec) > defaults.MAX_NETWORKED_TASKS:
         yield f"a service with networks or ports can run at most {defaults.MAX_NETWORKED_TASKS} tasks: split it"
-    yield from (
-        f"{port.range_first}-{port.range_last} is not a valid range of ports for a standalone container"
-        for port in spec.endpoint.ports
-        if port.range_first or port.range_last
-        if not (spec.task.HasField("standalone") and 0 < port.range_first <= port.range_last)
-    )
+    for port in spec.endpoint.ports:
+        has_range = port.range_first or port.range_last
+        is_valid = spec.task.HasField("standalone") and 0 < port.range_first <= port.range_last
+        if has_range and not is_valid:
+            yield f"{port.range_first}-{port.range_last} is not a valid range of ports for a standalone container"
     yield from _endpoint(spec.endpoint)
     yield from filter(None, map(invalid_route_reason, spec.endpoint.routes))
     yield from (f"{name} is routed twice" for name in _duplicates(map(route_name, spec.endpoint.routes)))
@@ -140,9 +144,15 @@ def service(spec: ServiceSpec) -> Problems:
     yield from (problem for _, problem in sharer_problems(spec))
     yield from (problem for _, problem in schedule_problems(spec))
     yield from _task(spec.task)
+    yield from _placeholders(spec)
+
+
+def _placeholders(spec: ServiceSpec) -> Problems:
+    """Checks the expanded paths, but only once the size of the expansion is known to be limited."""
+    limit = defaults.SERVICE_PLACEHOLDER_LENGTH
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
-    elif (length := placeholder_length(spec)) > (limit := defaults.SERVICE_PLACEHOLDER_LENGTH):
+    elif (length := placeholder_length(spec)) > limit:
         yield f"its placeholders have {length} characters and the limit is {limit}: use a templated config"
     else:
         task = sample_task(spec)
@@ -332,7 +342,8 @@ def config(spec: ConfigSpec) -> Problems:
 
 def volume(spec: VolumeSpec) -> Problems:
     """Yields the problems with a volume."""
-    if not VOLUME_NAME.match(name := spec.annotations.name):
+    name = spec.annotations.name
+    if not VOLUME_NAME.match(name):
         yield f"'{name}' is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
 
 
@@ -354,7 +365,8 @@ def _dependencies(spec: StackSpec) -> Problems:
             f"service {name} depends on {other}, which is not in the stack" for other in needed if other not in names
         )
     for item in spec.services:
-        edges[item.annotations.name] += filter(None, [partner_of(item.task)])
+        if partner := partner_of(item.task):
+            edges[item.annotations.name].append(partner)
     try:
         graphlib.TopologicalSorter(edges).prepare()
     except graphlib.CycleError as error:

@@ -52,7 +52,9 @@ class PageSessionService:
     async def IssueSignInCode(self, request: ca.IssueSignInCodeRequest, context: Any) -> ca.IssueSignInCodeResponse:
         """Starts a session that a code opens."""
         del context
-        caller, code, now_ms = current_call().caller, secrets.token_hex(16), self._clock.unix_ms()
+        caller = current_call().caller
+        code = secrets.token_hex(16)
+        now_ms = self._clock.unix_ms()
         if caller.kind is CallerKind.USER and not caller.serial:
             raise PermissionDenied(_NO_CODE, f"{caller} has no certificate", "run orch ui on a manager")
         if self._codes.delay_s(caller.id, self._clock.monotonic_s()):
@@ -62,8 +64,10 @@ class PageSessionService:
         def write(transaction: Transaction) -> None:
             cluster = _edit_cluster(transaction)
             session = _session_of_user(cluster, request.user) if request.user else _session_of_caller(caller)
-            session.code_digest, session.ends_at_unix_ms = _digest(code), now_ms + defaults.SIGN_IN_CODE_MS
+            session.code_digest = _digest(code)
+            session.ends_at_unix_ms = now_ms + defaults.SIGN_IN_CODE_MS
             _add_session(cluster, session, now_ms)
+            # Other users must not be able to lock the administrators out.
             if len(cluster.page_sessions) > defaults.PAGE_SESSIONS and session.role != UserRole.ADMIN:
                 raise ResourceExhausted(_NO_CODE, "the cluster has too many sessions", "try again later")
             transaction.update(cluster)
@@ -75,8 +79,11 @@ class PageSessionService:
     async def SignIn(self, request: ca.SignInRequest, context: Any) -> ca.SignInResponse:
         """Exchanges a code for a token, once."""
         del context
-        call, token, now_ms = current_call(), secrets.token_hex(32), self._clock.unix_ms()
-        caller, digest = call.caller, _digest(request.code)
+        call = current_call()
+        caller = call.caller  # `_attribute` replaces it
+        digest = _digest(request.code)
+        token = secrets.token_hex(32)
+        now_ms = self._clock.unix_ms()
 
         def write(transaction: Transaction) -> None:
             cluster = _edit_cluster(transaction)
@@ -86,7 +93,8 @@ class PageSessionService:
                 why = "the code has expired, has been used, or is not valid here"
                 raise Unauthenticated("cannot sign in", why, "run `orch ui` for a new one")
             retain_sessions(cluster, lambda each: each.code_digest != digest)
-            session.token_digest, session.ends_at_unix_ms = _digest(token), now_ms + defaults.PAGE_SESSION_MS
+            session.token_digest = _digest(token)
+            session.ends_at_unix_ms = now_ms + defaults.PAGE_SESSION_MS
             _add_session(cluster, session, now_ms)
             transaction.update(cluster)
 
@@ -99,6 +107,7 @@ class PageSessionService:
         del context
         statuses = self._statuses(request)
         if not request.stale and any(status.reason for status in statuses):
+            # The session may be newer than this manager's copy of the state.
             with translate_errors("cannot check the session"):
                 await self._store.read_barrier()
             statuses = self._statuses(request)
@@ -124,7 +133,7 @@ class PageSessionService:
 
     def _statuses(self, request: ca.CheckSessionsRequest) -> list[ca.SessionStatus]:
         caller = current_call().caller
-        known = {each.token_digest: each for one in self._store.all(Cluster) for each in _reachable(one, caller)}
+        known = {each.token_digest: each for each in _reachable(cluster_of(self._store), caller)}
         statuses = []
         for token in request.tokens:
             session = known.get(_digest(token))
@@ -159,7 +168,8 @@ def _add_session(cluster: Cluster, new: PageSession, now_ms: int) -> None:
     """Adds a session, and drops those that have expired or exceed its user's limit. Unused codes count apart."""
     kind = new.user, bool(new.token_digest)
     others = [each.code_digest for each in cluster.page_sessions if (each.user, bool(each.token_digest)) == kind]
-    excess = others[: 1 - defaults.PAGE_USER_SESSIONS]
+    kept = defaults.PAGE_USER_SESSIONS - 1  # beside the new one
+    excess = others[:-kept]
     retain_sessions(cluster, lambda each: each.ends_at_unix_ms > now_ms and each.code_digest not in excess)
     cluster.page_sessions.append(new)
 

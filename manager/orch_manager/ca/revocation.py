@@ -88,15 +88,13 @@ class CertificateCheck:
         self.check(caller)
 
     def _refresh(self) -> Cluster | None:
-        for cluster in self._store.all(Cluster)[:1]:
-            if cluster is not self._cluster:  # Stored objects are never changed in place.
-                self._cluster = cluster
-                self._issuers = roots.trusted_key_ids(cluster.root_ca)
-                self._expiry_unix_ms = {
-                    (user.name, each.serial): each.not_after_unix_ms
-                    for user in cluster.users
-                    for each in user.certificates
-                }
+        clusters = self._store.all(Cluster)
+        if clusters and clusters[0] is not self._cluster:  # Stored objects are never changed in place.
+            cluster = self._cluster = clusters[0]
+            self._issuers = roots.trusted_key_ids(cluster.root_ca)
+            self._expiry_unix_ms = {
+                (user.name, each.serial): each.not_after_unix_ms for user in cluster.users for each in user.certificates
+            }
         return self._cluster
 
 
@@ -120,10 +118,10 @@ class RemovedNodes:
 
     def __call__(self, node_id: str) -> bool:
         """Returns whether this node was removed."""
-        for cluster in self._reader.all(Cluster)[:1]:
-            if cluster.meta.version_index != self._version:
-                self._version = cluster.meta.version_index
-                self._ids = frozenset(removed_node.node_id for removed_node in cluster.removed_nodes)
+        clusters = self._reader.all(Cluster)
+        if clusters and clusters[0].meta.version_index != self._version:
+            self._version = clusters[0].meta.version_index
+            self._ids = frozenset(removed_node.node_id for removed_node in clusters[0].removed_nodes)
         return node_id in self._ids
 
 

@@ -167,11 +167,12 @@ class CAService(PageSessionService, CAServicer):
             raise Unauthenticated(what, error.why, error.advice) from error
         retained = cluster.root_ca.join_tokens
         # Always compare both, so that timing reveals nothing.
-        matches = secrets_match(token.secret, retained.worker), secrets_match(token.secret, retained.manager)
-        if not any(matches):
+        is_worker = secrets_match(token.secret, retained.worker)
+        is_manager = secrets_match(token.secret, retained.manager)
+        if not is_worker and not is_manager:
             reason = "its token is not valid: it was rotated since it was printed, or is for another cluster"
             raise Unauthenticated(what, reason, _TOKEN_ADVICE)
-        return NodeRole.NODE_ROLE_MANAGER if matches[1] else NodeRole.NODE_ROLE_WORKER
+        return NodeRole.NODE_ROLE_MANAGER if is_manager else NodeRole.NODE_ROLE_WORKER
 
     # ---- nodes ---------------------------------------------------------------------------------------
 
@@ -234,8 +235,8 @@ class CAService(PageSessionService, CAServicer):
     @staticmethod
     def _known_node(transaction: Transaction, cluster: Cluster, request: ca.IssueNodeCertificateRequest) -> Node | None:
         """Returns the existing node if the request is a retry or proves ownership of an earlier certificate."""
-        for node in transaction.find(Node, csr=request.csr_pem):
-            return node
+        if retried := transaction.find(Node, csr=request.csr_pem):
+            return retried[0]
         if not request.previous_certificate_pem:
             return None
         try:
@@ -306,9 +307,8 @@ class CAService(PageSessionService, CAServicer):
 
         def write(transaction: Transaction) -> ca.IssueUserCertificateResponse:
             cluster = transaction.edit(Cluster, self._cluster(transaction).id)
-            if caller.serial and not any(
-                each.serial == caller.serial for user in cluster.users for each in user.certificates
-            ):
+            serials = (each.serial for user in cluster.users for each in user.certificates)
+            if caller.serial and caller.serial not in serials:  # the removal came after this call was authorised
                 raise Unauthenticated(what, f"{caller} has just been removed")
             if request.team and request.team not in cluster.teams:
                 raise NotFound(what, f"there is no team {request.team}", f"create it: orch team set {request.team}")
@@ -346,7 +346,9 @@ class CAService(PageSessionService, CAServicer):
             is_local = any(each.user == request.user and not each.serial for each in cluster.page_sessions)
             if is_local:
                 retain_sessions(cluster, lambda each: each.user != request.user)
-            user = User() if is_local else users.remove_user(cluster, request.user)
+                user = User()
+            else:
+                user = users.remove_user(cluster, request.user)
             transaction.update(cluster)
             return user
 
@@ -374,6 +376,5 @@ def _replace_namesake(transaction: Transaction, node: Node, hostname: str) -> No
 
 def _is_latest_certificate(node: Node, certificate_pem: bytes) -> bool:
     """Returns whether a certificate is the latest one issued to the node."""
-    return bool(node.certificate.certificate_pem) and digest(node.certificate.certificate_pem) == digest(
-        certificate_pem
-    )
+    latest_pem = node.certificate.certificate_pem
+    return bool(latest_pem) and digest(latest_pem) == digest(certificate_pem)

@@ -41,10 +41,12 @@ class Broadcaster:
         self._is_wanted = asyncio.Event()
         self._is_urgent = asyncio.Event()
         self._orders = 0
+        #: Clear while a broadcast is held back for more orders.
         self._is_ripe = asyncio.Event()
         self._is_ripe.set()
         self._queue: deque[AgentSession] = deque()
         self._has_queue = asyncio.Event()
+        #: Set once every queued session has been woken.
         self._is_through = asyncio.Event()
         self._sending: set[AgentSession] = set()
         self._has_room = asyncio.Event()
@@ -60,7 +62,8 @@ class Broadcaster:
 
     def note_backlog(self, has_backlog: bool) -> None:  # noqa: FBT001 -- a callback
         """Notes whether the control loops are in the middle of a large change."""
-        if has_backlog and self._orders < _HELD_ORDERS * len(self._sessions) and not self._is_urgent.is_set():
+        has_few_orders = self._orders < _HELD_ORDERS * len(self._sessions)
+        if has_backlog and has_few_orders and not self._is_urgent.is_set():
             self._is_ripe.clear()
         else:
             self._is_ripe.set()
@@ -90,16 +93,22 @@ class Broadcaster:
                 self._orders = 0
                 self._is_wanted.clear()
                 self._is_urgent.clear()
-                node_ids, self._node_ids = await prepare() | self._node_ids, set()
+                concerned = await prepare()
+                node_ids = concerned | self._node_ids  # read only now, because `prepare` may request more
+                self._node_ids = set()
                 if not node_ids:
                     continue
                 started_s = loop.time()
                 self.enqueue(filter(None, map(self._sessions.get, sorted(node_ids))))
                 await self._is_through.wait()
-                took_s = loop.time() - started_s
-                await asyncio.sleep(paused_s := min(took_s, _LONGEST_DRAIN_PAUSE_S))
-                pause_s = min(max(_PAUSE_FACTOR * took_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
-                await wait_for_event(self._is_urgent, pause_s - paused_s)
+                await self._pause(took_s=loop.time() - started_s)
+
+    async def _pause(self, took_s: float) -> None:
+        """Waits after a broadcast. An urgent request skips all but the first part."""
+        first_part_s = min(took_s, _LONGEST_DRAIN_PAUSE_S)
+        await asyncio.sleep(first_part_s)
+        pause_s = min(max(_PAUSE_FACTOR * took_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
+        await wait_for_event(self._is_urgent, pause_s - first_part_s)
 
     async def _wake_queued(self) -> None:
         while True:
@@ -110,8 +119,9 @@ class Broadcaster:
                 if not self._has_room.is_set():
                     self._sending.clear()
             for _ in range(min(WAVE_SESSIONS, len(self._queue))):
+                session = self._queue.popleft()
                 # One that is still marked from an earlier broadcast is stuck, and sends everything when it can.
-                if not (session := self._queue.popleft()).assignments_dirty and session.end_reason is None:
+                if not session.assignments_dirty and session.end_reason is None:
                     self._sending.add(session)
                     session.mark_assignments()
             if not self._queue:

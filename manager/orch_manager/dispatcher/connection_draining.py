@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 #: A node that never confirms forgets older rounds, whose tasks have long stopped.
@@ -28,13 +28,20 @@ class _Round:
     waiting: int
 
 
+class _Request(NamedTuple):
+    """An assignment set that a node must confirm, and the latest round that this settles."""
+
+    set_number: int
+    round_number: int
+
+
 @dataclass(slots=True)
 class _Debt:
     """What one node has yet to confirm."""
 
     rounds: deque[_Round] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
-    #: The numbers of the assignment sets that asked for it in this session, each with its latest round.
-    asked: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
+    #: The requests of this session.
+    asked: deque[_Request] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
 
 
 class DrainTracker:
@@ -71,7 +78,8 @@ class DrainTracker:
         """Starts a round for tasks whose removal has been published. Returns the nodes that must confirm it."""
         for node_id in [key for key, at_s in self._asked_s.items() if self._now_s() > at_s + _DOUBT_S]:
             del self._doubted[node_id], self._asked_s[node_id]
-        self._add_round(task_ids, node_ids := followers | self._doubted.keys())
+        node_ids = followers | self._doubted.keys()
+        self._add_round(task_ids, node_ids)
         return node_ids
 
     def cancel(self, task_id: str) -> None:
@@ -83,23 +91,31 @@ class DrainTracker:
         added = _Round(self._number, task_ids, len(node_ids))
         self._round_of.update(dict.fromkeys(task_ids, added))
         for node_id in node_ids:
-            (self._debts.get(node_id) or self._debts.setdefault(node_id, _Debt())).rounds.append(added)
+            if node_id not in self._debts:
+                self._debts[node_id] = _Debt()
+            self._debts[node_id].rounds.append(added)
 
     def mark_sent(self, node_id: str, number: int) -> bool:
         """Records that assignment set `number` brings a node up to date. Returns whether it must be confirmed."""
         debt = self._debts.get(node_id)
-        if debt is None or (debt.asked and debt.asked[-1][1] == debt.rounds[-1].number):
+        if debt is None:
             return False
-        debt.asked.append((number, debt.rounds[-1].number))
+        latest = debt.rounds[-1].number
+        if debt.asked and debt.asked[-1].round_number == latest:
+            return False
+        debt.asked.append(_Request(number, latest))
         if node_id in self._doubted:
             self._asked_s.setdefault(node_id, self._now_s())
         return True
 
     def confirmed(self, node_id: str, number: int) -> list[str]:
         """Records that a node has applied set `number`. Returns the tasks that may now stop."""
-        debt, latest = self._debts.get(node_id), 0
-        while debt and debt.asked and debt.asked[0][0] <= number:
-            latest = debt.asked.popleft()[1]
+        debt = self._debts.get(node_id)
+        if debt is None:
+            return []
+        latest = 0
+        while debt.asked and debt.asked[0].set_number <= number:
+            latest = debt.asked.popleft().round_number
         return self._settle(node_id, latest)
 
     def session_started(self, node_id: str) -> None:
@@ -116,7 +132,8 @@ class DrainTracker:
             return []
         free: list[str] = []
         while debt.rounds and debt.rounds[0].number <= latest:
-            (settled := debt.rounds.popleft()).waiting -= 1
+            settled = debt.rounds.popleft()
+            settled.waiting -= 1
             if not settled.waiting:
                 free += (task_id for task_id in settled.task_ids if self._round_of.get(task_id) is settled)
         if self._doubted.get(node_id, 0) <= latest:

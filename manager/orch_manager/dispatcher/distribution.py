@@ -84,8 +84,10 @@ class Distributor:
                     group.create_task(self._follow(watch), name="dispatcher-changes")
                     group.create_task(self.broadcaster.run(self._prepare_broadcast), name="dispatcher-broadcasts")
         finally:
-            self.feed, self.drains = Feed(self.store, self.feed.tolerate), DrainTracker(self._clock.monotonic_s)
-            self._watch, self._to_drain = None, []
+            self.feed = Feed(self.store, self.feed.tolerate)
+            self.drains = DrainTracker(self._clock.monotonic_s)
+            self._watch = None
+            self._to_drain = []
 
     def session_started(self, session: AgentSession) -> None:
         """Puts a new session in line for its first assignments."""
@@ -114,9 +116,11 @@ class Distributor:
                 self.feed.tolerate(event.new or event.old, self._observe, event)
         concerned, self._concerned = self._concerned, set()
         # More orders follow in a large change. They wait for the broadcast, which these nodes would get anyway.
-        is_large = len(concerned) > WAVE_SESSIONS
-        self.broadcaster.request(concerned if is_large else ())
-        for node_id in () if is_large else concerned:
+        if len(concerned) > WAVE_SESSIONS:
+            self.broadcaster.request(concerned)
+            return
+        self.broadcaster.request()
+        for node_id in concerned:
             self._wake(node_id)
 
     def resync(self) -> None:
@@ -134,7 +138,8 @@ class Distributor:
             self._task_changed(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None)
         elif event.kind is Service:
             self.feed.service_changed(event.object_id)
-            if isinstance(new, Service) and isinstance(old, Service) and new.pending_delete > old.pending_delete:
+            was_in_use = isinstance(old, Service) and not old.pending_delete
+            if was_in_use and isinstance(new, Service) and new.pending_delete:
                 # Its other tasks are still to be marked for removal.
                 for task in self.store.find(Task, service_id=new.id, desired_state=task_states.REMOVE):
                     self._end_drain_if_removed(task)
@@ -148,9 +153,11 @@ class Distributor:
                 own.assignments.node_changed()
                 self._concerned.add(event.object_id)
         else:
-            if isinstance(network := new or old, Network):
-                self.feed.network_changed(network)
-            node_ids = self.feed.audiences.of([key := (event.kind, event.object_id)])
+            item = new or old
+            if isinstance(item, Network):
+                self.feed.network_changed(item)
+            key = (event.kind, event.object_id)
+            node_ids = self.feed.audiences.of([key])
             for session in filter(None, map(self.sessions.get, node_ids)):
                 session.assignments.object_changed(key)
             self._concerned |= node_ids
@@ -190,11 +197,13 @@ class Distributor:
             await asyncio.sleep(0)
 
     async def _prepare_broadcast(self) -> set[str]:
+        """Publishes the changes and starts the waiting drains. Returns the nodes that must hear of either."""
         await self._catch_up()
-        feed, node_ids = self.feed, self.feed.audiences.of(self.feed.news)
+        feed = self.feed
+        node_ids = feed.audiences.of(feed.news) | feed.moved_from
         feed.news.clear()
         self.drains.doubt([each for each in feed.moved_from if task_states.node_is_up(self.store.get(Node, each))])
-        node_ids, feed.moved_from = node_ids | feed.moved_from, set()
+        feed.moved_from = set()
         rounds: dict[Topic | None, list[str]] = {}
         while self._to_drain:
             task = self._to_drain.pop()
@@ -202,7 +211,8 @@ class Distributor:
         for topic, task_ids in rounds.items():
             balancers = self.drains.start(task_ids, feed.audiences.of(topic.audience if topic else ()))
             node_ids |= balancers
-            self._release(() if balancers else task_ids)
+            if not balancers:
+                self._release(task_ids)
         return node_ids
 
     async def take_assignments(self, session: AgentSession) -> list[ManagerMessage]:
@@ -236,7 +246,8 @@ class Distributor:
             self._note_drained(task, at_once=True)
 
     def _may_hurry(self, node_id: str) -> bool:
-        if self._urgency.delay_s(node_id, now_s := self._clock.monotonic_s()):
+        now_s = self._clock.monotonic_s()
+        if self._urgency.delay_s(node_id, now_s):
             return False
         self._urgency.charge(node_id, now_s)
         return True

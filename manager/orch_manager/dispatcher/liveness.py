@@ -58,6 +58,7 @@ class Liveness:
         jitter_ms = min(defaults.HEARTBEAT_JITTER_MS, period_ms // 10)
         wait_ms = period_ms + self._ids.uniform(-jitter_ms, jitter_ms)
         if 2 * jitter_ms > _SLOT_MS:
+            # Round to the nearest slot.
             wait_ms += _SLOT_MS / 2 - (now_s * 1000 + wait_ms + _SLOT_MS / 2) % _SLOT_MS
         return round(wait_ms)
 
@@ -95,7 +96,8 @@ class Liveness:
     def expect_first_heartbeats(self, node_ids: Iterable[str], now_s: float, *, is_new_term: bool = True) -> None:
         """Sets a longer initial deadline, after a leader change or for nodes that have just joined."""
         new = [node_id for node_id in node_ids if node_id not in self._due_s]
-        self._unheard.update(new if is_new_term else ())
+        if is_new_term:
+            self._unheard.update(new)
         self._due_s.update(dict.fromkeys(new, now_s))  # they count towards the period
         due_s = now_s + self.period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000 + 2 * self.spread_s
         for node_id in new:
@@ -150,7 +152,8 @@ class Liveness:
             return []
         for node_id in self._unheard:
             self._due_s[node_id] = max(self._due_s[node_id], self._arriving_until_s)
-        if now_s - min(self._due_s.values(), default=now_s) > max(self.configured_ms / 1000, _STALL_S):
+        lateness_s = now_s - min(self._due_s.values(), default=now_s)
+        if lateness_s > max(self.configured_ms / 1000, _STALL_S):
             due_s = now_s + self.grace_ms / 1000
             self._due_s = {node_id: max(before_s, due_s) for node_id, before_s in self._due_s.items()}
         late = sorted(node_id for node_id, due_s in self._due_s.items() if due_s <= now_s)

@@ -27,7 +27,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     before = node.SerializeToString(deterministic=True)
     reason = conflict_reason(transaction, node_id, description.data_path_address, address or node.status.address)
     if reason:
-        if reason != node.status.message:
+        if reason != node.status.message:  # the node keeps trying, and one audit record is enough
             _record_refusal(node, "connect {}", Denial.ADDRESS)
         node.status.state = NodeState.NODE_STATE_DOWN
         node.status.message = reason
@@ -35,7 +35,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
             transaction.update(node)
         return reason
     reported = description.hostname
-    if node.description.hostname:
+    if node.description.hostname:  # only an administrator renames a node
         description.hostname = node.description.hostname
     elif reported:
         check_node_name(transaction, node_id, reported, f"cannot attach node {node_id}")
@@ -49,7 +49,10 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
         node.status.since_unix_ms = transaction.now_unix_ms
     notice = key_notice or rename_notice(node, reported)
     if notice and notice != node.status.message:
-        _record_refusal(node, *(("connect {}", Denial.ADDRESS) if key_notice else ("rename {}", Denial.HOST_NAME)))
+        if key_notice:
+            _record_refusal(node, "connect {}", Denial.ADDRESS)
+        else:
+            _record_refusal(node, "rename {}", Denial.HOST_NAME)
     node.status.message = notice
     if node.SerializeToString(deterministic=True) != before:
         transaction.update(node)

@@ -37,7 +37,7 @@ def keep_tasks(transaction: Transaction, node_id: str, task_ids: Sequence[str]) 
             for other in transaction.find(Task, slot=(task.service_id, slot_of(task)))
             if other.id != task.id and _follows(other, task)
         ]
-        if any(other.node_id not in ("", node_id) or other.status.state > task_states.ASSIGNED for other in successors):
+        if any(_has_taken_over(other, node_id) for other in successors):
             if any(other.running_since_unix_ms for other in successors):
                 _log.warning("task.ran_twice", task=task.id, service=task.service_name, slot=task.slot, node=node_id)
             continue
@@ -70,6 +70,11 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
         is_current |= has_canary(service) and task.spec_version == service.previous.spec_version
     context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
     return is_current and not eviction_of(task, context).reason
+
+
+def _has_taken_over(successor: Task, node_id: str) -> bool:
+    """Returns whether a replacement is on another node or under way, so that it cannot simply be deleted."""
+    return successor.node_id not in ("", node_id) or successor.status.state > task_states.ASSIGNED
 
 
 def _follows(other: Task, task: Task) -> bool:

@@ -1,12 +1,13 @@
 """Finds the port at which the tasks of each revision answer a service's routes and published ports.
 
-An entrance leads to the revisions that declare it. While none of those serves, it leads to the others that are known
-to listen on its port.
+During a release, tasks of several revisions run side by side, and each may listen on other ports. An entrance leads to
+the revisions that declare it. While none of those serves, it leads to the others that are known to listen on its port.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
@@ -17,15 +18,24 @@ from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, EndpointSpec, PortConfig, Route
 
-#: A protocol and a port of a task, by the name of the entrance.
-_Targets = dict[str, tuple[int, int]]
+
+class _Target(NamedTuple):
+    """Where a task listens."""
+
+    protocol: int
+    port: int
+
+
+#: By the name of the entrance.
+_Targets = dict[str, _Target]
 
 
 def add_targets(
     reader: StoreReader, service: Service, header: ServiceEndpoints, versions: set[int], serving: Collection[int]
 ) -> None:
     """Fills in `header.targets`, given the versions of the service's tasks, and of those that get traffic."""
-    if is_job(service) or is_standalone(service) or (versions <= {service.spec_version} and not service.entrances):
+    is_uniform = versions <= {service.spec_version} and not service.entrances
+    if is_uniform or is_job(service) or is_standalone(service):
         return
     usual = _targets(header.routes, header.ports)
     if not usual:
@@ -40,15 +50,17 @@ def add_targets(
     for version, spec in specs.items():
         guessed = last_resort | _by_analogy(usual, own[version])
         found = {name: target for name, target in guessed.items() if name not in exclusive} | own[version]
-        ports = {name: found[name][1] if name in found else 0 for name in usual if found.get(name) != usual[name]}
+        # Nodes get only the differences. Port 0 keeps an entrance away from this version.
+        differing = (name for name in usual if found.get(name) != usual[name])
+        ports = {name: found[name].port if name in found else 0 for name in differing}
         if ports or spec.proxy_protocol != header.proxy_protocol:
             header.targets[version].ports.update(ports)
             header.targets[version].proxy_protocol = spec.proxy_protocol
 
 
 def _targets(routes: Iterable[Route], ports: Iterable[PortConfig]) -> _Targets:
-    targets: _Targets = {route_name(route): (PORT_PROTOCOL_TCP, route.port) for route in routes if route.port}
-    return targets | {port_name(port): (port.protocol or PORT_PROTOCOL_TCP, port.target_port) for port in ports}
+    targets = {route_name(route): _Target(PORT_PROTOCOL_TCP, route.port) for route in routes if route.port}
+    return targets | {port_name(port): _Target(port.protocol or PORT_PROTOCOL_TCP, port.target_port) for port in ports}
 
 
 def _by_analogy(usual: _Targets, own: _Targets) -> _Targets:

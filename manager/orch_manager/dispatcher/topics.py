@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable
 from itertools import count, takewhile
-from typing import Final
+from typing import Final, NamedTuple
 
 import zstandard
 
@@ -17,6 +17,17 @@ from orch_rpc.batching import by_size
 _LOG_BYTES_PER_ENTRY: Final = 64
 _SHORTEST_LOG_BYTES: Final = 16 * 1024
 _compress: Final = zstandard.ZstdCompressor(level=1).compress
+
+
+class _Encoded(NamedTuple):
+    """The compressed messages that bring a node to a version."""
+
+    version: int
+    frames: list[bytes]
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, self.frames))
 
 
 class Audiences:
@@ -73,10 +84,10 @@ class Topic:
         #: The changes for the next version: new entries, and the rest.
         self._added: list[bytes] = []
         self._changes = EndpointBatch()
-        #: Each version with its frames. The log leads from `_log_start` to the current version.
-        self._log: deque[tuple[int, list[bytes]]] = deque()
+        #: The log leads from `_log_start` to the current version.
+        self._log: deque[_Encoded] = deque()
         self._log_start = self._log_bytes = 0
-        self._snapshot: tuple[int, list[bytes]] | None = None
+        self._snapshot: _Encoded | None = None
         self._snapshot_credit_bytes = 0
 
     def set_header(self, header: ServiceEndpoints) -> None:
@@ -100,7 +111,7 @@ class Topic:
             self._entries[handle] = self._row_entry(handle, new).SerializeToString()
             self._changes.states[handle] = new.state
             return
-        if new:
+        if new:  # before the removal, so that a node whose only row is replaced keeps its handle
             self._rows_on[new.node] += 1
             if new.node not in self._node_handles:
                 handle = self._node_handles[new.node] = next(self._next_handle)
@@ -121,10 +132,10 @@ class Topic:
             self._add(address, entry)
 
     def _row_entry(self, handle: int, row: Row) -> EndpointBatch:
-        entry, node = EndpointBatch(), self._node_handles[row.node]
-        entry.rows.add(
-            handle=handle, node=node, state=row.state, service_id=row.service_id, network_id=row.network_id
-        ).endpoint.MergeFromString(row.endpoint)
+        entry = EndpointBatch()
+        added = entry.rows.add(handle=handle, state=row.state, service_id=row.service_id, network_id=row.network_id)
+        added.node = self._node_handles[row.node]
+        added.endpoint.MergeFromString(row.endpoint)
         return entry
 
     def _add(self, key: Hashable, entry: EndpointBatch) -> None:
@@ -134,9 +145,11 @@ class Topic:
     def _remove_row(self, row: Row) -> int:
         self._rows_on[row.node] -= 1
         if not self._rows_on[row.node]:
-            self._changes.removed.append(handle := self._node_handles.pop(row.node))
-            del self._rows_on[row.node], self._entries[handle]
-        del self._entries[handle := self._handles.pop((row.task_id, row.network_id))]
+            node_handle = self._node_handles.pop(row.node)
+            self._changes.removed.append(node_handle)
+            del self._rows_on[row.node], self._entries[node_handle]
+        handle = self._handles.pop((row.task_id, row.network_id))
+        del self._entries[handle]
         return handle
 
     def commit(self) -> bool:
@@ -145,15 +158,16 @@ class Topic:
         if not self._added and not changes:
             return False
         self.version += 1
-        frames = self._frames([changes, *self._added], after=self.version - 1)
+        logged = _Encoded(self.version, self._frames([changes, *self._added], after=self.version - 1))
         self._added = []
-        self._log.append((self.version, frames))
-        self._log_bytes += sum(map(len, frames))
-        self._snapshot_credit_bytes -= sum(map(len, frames))
+        self._log.append(logged)
+        self._log_bytes += logged.size_bytes
+        self._snapshot_credit_bytes -= logged.size_bytes
         while self._log_bytes > max(_SHORTEST_LOG_BYTES, _LOG_BYTES_PER_ENTRY * len(self._entries)):
-            self._log_start, dropped = self._log.popleft()
-            self._log_bytes -= sum(map(len, dropped))
-        if self._snapshot and (self._snapshot_credit_bytes < 0 or self._snapshot[0] < self._log_start):
+            dropped = self._log.popleft()
+            self._log_start = dropped.version
+            self._log_bytes -= dropped.size_bytes
+        if self._snapshot and (self._snapshot_credit_bytes < 0 or self._snapshot.version < self._log_start):
             self._snapshot = None
         return True
 
@@ -162,16 +176,17 @@ class Topic:
         frames: list[bytes] = []
         if version is None or version < self._log_start:
             if self._snapshot is None:
-                self._snapshot = self.version, self._frames(self._entries.values(), after=None)
+                self._snapshot = _Encoded(self.version, self._frames(self._entries.values(), after=None))
                 # It is reused until the log that must follow it has a quarter of its size.
-                self._snapshot_credit_bytes = sum(map(len, self._snapshot[1])) // 4
+                self._snapshot_credit_bytes = self._snapshot.size_bytes // 4
             version, frames = self._snapshot
-        newer = list(takewhile(lambda logged: logged[0] > version, reversed(self._log)))
-        return [*frames, *(frame for _, each in reversed(newer) for frame in each)]
+        newer = list(takewhile(lambda logged: logged.version > version, reversed(self._log)))
+        return frames + [frame for logged in reversed(newer) for frame in logged.frames]
 
     def _frames(self, entries: Iterable[bytes], *, after: int | None) -> list[bytes]:
         frames = []
-        for part in list(by_size(entries, len)) or [[]]:
+        parts = list(by_size(entries, len)) or [[]]  # even an empty topic must tell its version
+        for part in parts:
             head = EndpointBatch(topic=self.number, after=after, version=self.version)
             frames.append(_compress(b"".join([head.SerializeToString(), *part])))
             after = self.version

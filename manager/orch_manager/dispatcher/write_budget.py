@@ -54,7 +54,11 @@ class WriteBudget:
             await self._spend(node_id, "task statuses", _WRITE_BYTES + cost)
 
     async def _spend(self, node_id: str, kind: str, cost_bytes: int) -> None:
-        while delay_s := self._rate.delay_s((node_id, kind), now_s := self._clock.monotonic_s()):
+        while True:
+            now_s = self._clock.monotonic_s()
+            delay_s = self._rate.delay_s((node_id, kind), now_s)
+            if not delay_s:
+                break
             if not self._reports.delay_s(node_id, now_s):
                 self._reports.charge(node_id, now_s)
                 action = AuditAction(f"send too many {kind}, which are delayed", object_id=node_id)

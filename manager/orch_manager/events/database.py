@@ -236,7 +236,8 @@ class EventDatabase:
         except sqlite3.OperationalError as error:
             if not self.is_failing:
                 _log.error("events.write_failed", path=self._path, reason=error)
-            self.is_failing, self.coverage = True, EventCoverage.FromString(before)
+            self.is_failing = True
+            self.coverage = EventCoverage.FromString(before)  # the deletions were rolled back, so their gaps are too
             self._limit_backlog()
         else:
             self.is_failing = False

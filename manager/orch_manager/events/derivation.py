@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_manager.events.swarm import swarm_events
 from orch_manager.state import task_states
@@ -55,8 +55,15 @@ FAILURE: Final = control.EVENT_LEVEL_FAILURE
 _NUMBER_BITS: Final = 20
 #: A scheduled run that starts later than this was queued, or is made up.
 _ON_TIME_MS: Final = 60_000
-#: A level, an action and a reason.
-_Fact = tuple[EventLevel.ValueType, str, str]
+
+
+class _Fact(NamedTuple):
+    """What happened to an object."""
+
+    level: EventLevel.ValueType
+    action: str
+    reason: str = ""
+
 
 _UPDATES: Final = {
     types.UPDATE_STATE_UPDATING: (CHANGE, "update resumed"),
@@ -114,7 +121,8 @@ class EventDeriver:
             others = [change for change in changes if change.kind is not Task]
             # Objects that the transaction deletes still have a name in its events.
             self.advance([(transaction, [change for change in others if change.new is not None])])
-            for change in sorted(changes, key=lambda change: change.kind is not Stack) if others else changes:
+            stacks_first = sorted(changes, key=lambda change: change.kind is not Stack) if others else changes
+            for change in stacks_first:
                 try:
                     events += self._events_of(transaction, change)
                 except Exception as error:  # every manager would fail on the same object
@@ -124,7 +132,8 @@ class EventDeriver:
             event.index, event.position = index, position
             if event.level and event.kind == types.OBJECT_KIND_TASK:  # one replica speaks for those that fare alike
                 key = (event.attributes["service"], event.action, event.reason)
-                event.level = DETAIL if key in repeated else event.level
+                if key in repeated:
+                    event.level = DETAIL
                 repeated.add(key)
         return events
 
@@ -134,8 +143,10 @@ class EventDeriver:
             return []
         facts = list(self._facts(change.old, change.new, by_user=bool(transaction.author)))
         swarm = swarm_events(change, transaction.proposed_at_unix_ms)
-        if not facts and not swarm:
-            return []
+        if not facts:
+            if not swarm:
+                return []
+            facts = [_Fact(DETAIL, "updated")]  # Swarm's events are stored inside one of ours
         events = [
             ClusterEvent(
                 timestamp_unix_ms=transaction.proposed_at_unix_ms,
@@ -150,13 +161,16 @@ class EventDeriver:
                 attributes=self._attributes(item),
                 labels=None if isinstance(item, Task) else event_labels(labels_of(item)),
             )
-            for level, action, reason in facts or [(DETAIL, "updated", "")]
+            for level, action, reason in facts
         ]
-        events[0].swarm_events.extend(swarm)
-        if isinstance(item, Task) and not item.slot and (node := events[0].attributes.get("node_name")):
-            events[0].object_name = events[0].object_name.replace(item.node_id, node)
-        if isinstance(item, Task) and events[0].action in ("failed", "rejected"):
-            events[0].failure, events[0].output = item.status.reason, transaction.task_outputs.get(item.id, "")
+        first = events[0]
+        first.swarm_events.extend(swarm)
+        if isinstance(item, Task):
+            if not item.slot and item.node_id:  # the name of a global task has its node's ID instead of a slot
+                first.object_name = first.object_name.replace(item.node_id, first.attributes["node_name"])
+            if first.action in ("failed", "rejected"):
+                first.failure = item.status.reason
+                first.output = transaction.task_outputs.get(item.id, "")
         return events
 
     def _attributes(self, item: StoreObject) -> dict[str, str]:
@@ -166,7 +180,8 @@ class EventDeriver:
             attributes = {"stack": stack.annotations.name, "version": str(stack.current.number)}
         node_id = item.id if isinstance(item, Node) else ""
         if isinstance(item, Task):
-            attributes["service"], node_id = item.service_name, item.node_id
+            attributes["service"] = item.service_name
+            node_id = item.node_id
         elif isinstance(item, Service):
             attributes["service"] = name_of(item)
         elif isinstance(item, VolumeCopy):
@@ -188,20 +203,23 @@ class EventDeriver:
             return
         if isinstance(old, VolumeCopy):
             return
-        if new is not None and (fault := getattr(new, "fault", "")) != getattr(old, "fault", ""):
-            yield (FAILURE, "faulted", fault) if fault else (SUCCESS, "fault cleared", "")
-        was_there, is_there = (item is not None and not getattr(item, "pending_delete", False) for item in (old, new))
+        fault = getattr(new, "fault", "")
+        if new is not None and fault != getattr(old, "fault", ""):
+            yield _Fact(FAILURE, "faulted", fault) if fault else _Fact(SUCCESS, "fault cleared")
+        item = new or old
+        was_there, is_there = _is_there(old), _is_there(new)
         if isinstance(new, Stack) and is_there:
             yield from self._stack_facts(old if isinstance(old, Stack) else Stack(), new)
-        elif was_there != is_there and (item := new or old) is not None:
-            is_notable = _is_notable(item, by_user=by_user) and not (isinstance(item, Node) and is_there)
-            yield CHANGE if is_notable else DETAIL, "created" if is_there else "removed", ""
+        elif was_there != is_there and item is not None:
+            is_new_node = isinstance(item, Node) and is_there  # "joined" follows when it connects
+            is_notable = _is_notable(item, by_user=by_user) and not is_new_node
+            yield _Fact(CHANGE if is_notable else DETAIL, "created" if is_there else "removed")
         elif isinstance(old, Node) and isinstance(new, Node):
             yield from _node_facts(old, new)
         elif isinstance(old, Service) and isinstance(new, Service) and is_there and not is_standalone(new):
             yield from _service_facts(old, new, by_user=by_user)
         elif new is not None and getattr(old, "spec", None) != getattr(new, "spec", None):
-            yield CHANGE if _is_notable(new, by_user=by_user) else DETAIL, "updated", ""
+            yield _Fact(CHANGE if _is_notable(new, by_user=by_user) else DETAIL, "updated")
 
     def _copy_facts(self, old: VolumeCopy, new: VolumeCopy) -> Iterator[_Fact]:
         node = self._node_name(new.node_id)
@@ -210,27 +228,31 @@ class EventDeriver:
         if old.HasField("hold") and not new.HasField("hold") and has_switched:
             target = self._node_name(old.hold.target_node_id or new.node_id)
             if old.hold.is_import:
-                yield CHANGE, "imported", f"to {target}"
+                yield _Fact(CHANGE, "imported", f"to {target}")
             else:
-                yield CHANGE, "moved", f"from {node} to {target}"
+                yield _Fact(CHANGE, "moved", f"from {node} to {target}")
         if must_keep(new.state) and new.state != old.state:
             action = "diverged" if new.state == DIVERGED else "left behind"
-            yield WARNING, action, f"its copy on {node} may have data that no other has"
+            yield _Fact(WARNING, action, f"its copy on {node} may have data that no other has")
 
     def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:
         version = new.current
         is_new = version.number != old.current.number
         if is_new:
             restored = f"rollback to version {version.restored_version}" if version.restored_version else ""
-            yield CHANGE, "deployed", restored or version.message
+            yield _Fact(CHANGE, "deployed", restored or version.message)
         if version.outcome in _OUTCOMES and (is_new or version.outcome != old.current.outcome):
             level, action = _OUTCOMES[version.outcome]
             services = (item for item in self._known.values() if isinstance(item, Service) and item.stack_id == new.id)
             causes = (f"{name_of(item)}: {cause}" for item in services if (cause := _failure_of(item)))
             if level != SUCCESS:
-                yield level, action, min(causes, default="")
+                yield _Fact(level, action, min(causes, default=""))
             else:  # `docker stack deploy` creates the networks first
-                yield level if version.spec.services else DETAIL, action, ""
+                yield _Fact(level if version.spec.services else DETAIL, action)
+
+
+def _is_there(item: StoreObject | None) -> bool:
+    return item is not None and not getattr(item, "pending_delete", False)
 
 
 def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
@@ -239,70 +261,91 @@ def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
         return not is_standalone(item)
     if isinstance(item, Cluster | Node | Stack):
         return True
-    return by_user and not isinstance(item, Task) and (isinstance(item, Volume) or not getattr(item, "stack_id", ""))
+    if not by_user or isinstance(item, Task):
+        return False
+    return isinstance(item, Volume) or not getattr(item, "stack_id", "")
 
 
 def _failure_of(service: Service) -> str:
     if service.update_status.state not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
-        return service.update_status.message.split(": ", 1)[-1]  # it starts by repeating the state
+        return _cause_in_message(service.update_status)
     return _FAILURES.get(service.trial.cause) or request_failure(service)
 
 
+def _cause_in_message(status: types.UpdateStatus) -> str:
+    """Returns a message without the state that it starts with. The log, 0.1.0's included, has only this text."""
+    return status.message.split(": ", 1)[-1]
+
+
 def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
-    before, after, state = old.spec, new.spec, new.update_status.state
+    before, after = old.spec, new.spec
     if was_autoscaled(old, new):
         counts = f"from {before.mode.replicated.replicas} to {after.mode.replicated.replicas}"
-        yield CHANGE, "autoscaled", f"{counts}: {new.autoscale.reason}"
+        yield _Fact(CHANGE, "autoscaled", f"{counts}: {new.autoscale.reason}")
+        # The new count must not be reported again as a change of the spec.
         before = copy_spec(before)
         before.mode.CopyFrom(after.mode)
-    has_new_state = state != old.update_status.state and state in _UPDATES
-    is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
-    if has_canary(old) and new.update_status.canary == types.CANARY_STAGE_NONE and before == after:
-        yield CHANGE, "canary promoted", ""
-    elif has_canary(old) and new.update_status.canary == types.CANARY_STAGE_FORCED:
-        yield CHANGE, "canary promoted", "by force"
-    elif awaits_promotion(new) and not awaits_promotion(old):
-        yield CHANGE, "canary started", "it awaits promotion"
-    elif has_new_state and (is_rollback or before == after):
-        level, action = _UPDATES[state]
-        yield CHANGE if by_user else level, action, "" if by_user or level == SUCCESS else _failure_of(new)
-    elif before != after:
-        yield from _spec_facts(before, after)
-    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_FAILED:
-        yield DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new)
-    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
-        has_completed = is_job(new) and not is_scheduled(new)
-        yield DETAIL if new.stack_id else SUCCESS, "complete" if has_completed else "converged", ""
+    yield from _release_facts(old, new, before, by_user=by_user)
     yield from _run_facts(old, new, by_user=by_user)
     if new.idle_since_unix_ms and not old.idle_since_unix_ms:
-        yield DETAIL, "idle", f"no requests for {as_duration(after.idle_after_ms)}"
+        yield _Fact(DETAIL, "idle", f"no requests for {as_duration(after.idle_after_ms)}")
     elif old.idle_since_unix_ms and not new.idle_since_unix_ms:
-        yield DETAIL, "woken", "" if by_user or before != after else "a request arrived"
+        yield _Fact(DETAIL, "woken", "" if by_user or before != after else "a request arrived")
     if new.wait.message and new.wait.message != old.wait.message:
-        yield DETAIL, "waiting", new.wait.message
+        yield _Fact(DETAIL, "waiting", new.wait.message)
     known = {status.host: status for status in old.certificates}
     for status in new.certificates:
         yield from _certificate_facts(known.get(status.host, CertificateStatus()), status, new.meta.updated_at_unix_ms)
 
 
+def _release_facts(old: Service, new: Service, before: ServiceSpec, *, by_user: bool) -> Iterator[_Fact]:
+    """Yields the step that a release has taken. `before` is the spec to compare the new one with."""
+    after = new.spec
+    state = new.update_status.state
+    has_new_state = state != old.update_status.state and state in _UPDATES
+    is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
+    if has_canary(old) and new.update_status.canary == types.CANARY_STAGE_NONE and before == after:
+        yield _Fact(CHANGE, "canary promoted")
+    elif has_canary(old) and new.update_status.canary == types.CANARY_STAGE_FORCED:
+        yield _Fact(CHANGE, "canary promoted", "by force")
+    elif awaits_promotion(new) and not awaits_promotion(old):
+        yield _Fact(CHANGE, "canary started", "it awaits promotion")
+    elif has_new_state and (is_rollback or before == after):
+        level, action = _UPDATES[state]
+        if by_user:  # a pause or a rollback on request is not a failure
+            yield _Fact(CHANGE, action)
+        else:
+            yield _Fact(level, action, "" if level == SUCCESS else _failure_of(new))
+    elif before != after:
+        yield from _spec_facts(before, after)
+    # A stack reports the outcome for its services.
+    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_FAILED:
+        yield _Fact(DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new))
+    elif new.outcome != old.outcome and new.outcome == objects.RELEASE_OUTCOME_SUCCEEDED:
+        has_completed = is_job(new) and not is_scheduled(new)
+        yield _Fact(DETAIL if new.stack_id else SUCCESS, "complete" if has_completed else "converged")
+
+
 def _run_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
     levels = {"running": CHANGE, "succeeded": SUCCESS, "replaced": WARNING, "skipped": WARNING}
-    for run in (run for run in new.job_status.runs if run not in old.job_status.runs):
+    for run in new.job_status.runs:
+        if run in old.job_status.runs:
+            continue
         word = outcome_word(run)
         is_routine = word == "running" and not by_user and run.started_at_unix_ms < run.due_unix_ms + _ON_TIME_MS
         level = DETAIL if is_routine else levels.get(word, FAILURE)
-        yield level, f"run {word.replace('running', 'started')}", describe_run(run)
+        yield _Fact(level, "run started" if word == "running" else f"run {word}", describe_run(run))
 
 
 def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: int) -> Iterator[_Fact]:
     if new.terms_url and old.host and not old.terms_url:
-        yield CHANGE, "terms accepted", new.terms_url
+        yield _Fact(CHANGE, "terms accepted", new.terms_url)
     if new.error and (not old.error or new.failures > old.failures):
-        yield FAILURE, "certificate failed", f"{failure_summary(new, now_ms).removeprefix('has ')}: {new.error}"
+        yield _Fact(FAILURE, "certificate failed", f"{failure_summary(new, now_ms).removeprefix('has ')}: {new.error}")
     if (new.issuer, new.not_after_unix_ms) != (old.issuer, old.not_after_unix_ms) and not new.is_provisional:
         action = "certificate renewed" if new.source == old.source and not old.is_provisional else "certificate issued"
         level = SUCCESS if new.source == objects.CERTIFICATE_SOURCE_ACME else DETAIL
-        yield level, action, f"{new.host}, from {new.issuer}"
+        yield _Fact(level, action, f"{new.host}, from {new.issuer}")
 
 
 def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:
@@ -310,70 +353,75 @@ def _spec_facts(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Fact]:
     old_image, new_image = old.task.container.image, new.task.container.image
     is_same_program = effects.is_same_program(old, new)
     if old_replicas != new_replicas:
-        partner = partner_of(new.task)
-        yield CHANGE, "scaled", f"from {old_replicas} to {new_replicas}{partner and f', with its partner {partner}'}"
+        reason = f"from {old_replicas} to {new_replicas}"
+        if partner := partner_of(new.task):
+            reason += f", with its partner {partner}"
+        yield _Fact(CHANGE, "scaled", reason)
     if old.task.force_update != new.task.force_update and is_same_program:
-        yield CHANGE, "restarted", ""
+        yield _Fact(CHANGE, "restarted")
     elif old_replicas == new_replicas or not is_same_program:
-        yield CHANGE, "updated", f"image {new_image}, was {old_image}" if old_image != new_image else ""
+        yield _Fact(CHANGE, "updated", f"image {new_image}, was {old_image}" if old_image != new_image else "")
 
 
 def _node_facts(old: Node, new: Node) -> Iterator[_Fact]:
-    if (status := node_status(new)) != node_status(old):
+    status = node_status(new)
+    if status != node_status(old):
         if status == "ready":
-            yield SUCCESS, "ready" if old.status.since_unix_ms else "joined", ""
+            yield _Fact(SUCCESS, "ready" if old.status.since_unix_ms else "joined")
         elif status in ("down", "unhealthy"):
-            yield WARNING if new.description.stop_reason else FAILURE, status, node_problems(new) or new.status.message
+            yield _Fact(
+                WARNING if new.description.stop_reason else FAILURE, status, node_problems(new) or new.status.message
+            )
         else:
-            yield DETAIL, status, new.status.message
+            yield _Fact(DETAIL, status, new.status.message)
     if node_availability(new) != node_availability(old):
-        yield CHANGE, _AVAILABILITIES[node_availability(new)], ""
+        yield _Fact(CHANGE, _AVAILABILITIES[node_availability(new)])
     if node_role(new) != node_role(old):
-        yield CHANGE, "promoted" if node_role(new) == "manager" else "demoted", ""
+        yield _Fact(CHANGE, "promoted" if node_role(new) == "manager" else "demoted")
     if new.spec.annotations != old.spec.annotations:
-        yield CHANGE, "updated", "its name or labels changed"
+        yield _Fact(CHANGE, "updated", "its name or labels changed")
     if new.manager.leader and not old.manager.leader:
-        yield CHANGE, "leader", ""
+        yield _Fact(CHANGE, "leader")
     if {old.manager.reachability, new.manager.reachability} == _REACHABILITIES:
         is_back = new.manager.reachability == objects.REACHABILITY_REACHABLE
-        yield (SUCCESS, "reachable", "") if is_back else (WARNING, "unreachable", "")
+        yield _Fact(SUCCESS, "reachable") if is_back else _Fact(WARNING, "unreachable")
 
 
 def _placement_facts(old: Task, new: Task) -> Iterator[_Fact]:
     if new.move.state != old.move.state and new.move.state in (moves.LEAVING, moves.ABANDONED):
         level, action = (CHANGE, "moving") if new.move.state == moves.LEAVING else (WARNING, "stays")
-        yield level, action, moves.describe(new.move)
+        yield _Fact(level, action, moves.describe(new.move))
     if new.replaced_for and not old.replaced_for:
-        yield CHANGE, "moving", replacement_reason(new)
+        yield _Fact(CHANGE, "moving", replacement_reason(new))
     if new.assigned_devices and not old.assigned_devices:
-        yield CHANGE, "got devices", ", ".join(device.name for device in new.assigned_devices)
+        yield _Fact(CHANGE, "got devices", ", ".join(device.name for device in new.assigned_devices))
 
 
 def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
     before, after = old.status, new.status
     yield from _placement_facts(old, new)
     if after.unschedulable and not before.unschedulable:
-        yield WARNING, "pending", after.message
+        yield _Fact(WARNING, "pending", after.message)
     elif before.state != after.state or not old.id:
         action = task_states.state_name(after.state)
         has_failed = task_states.has_failed(new) and after.reason != types.FAILURE_REASON_NODE_DOWN
         if has_failed:
             # A node that returns reports the loss of the tasks that were replaced long ago.
             is_old_news = after.reason == types.FAILURE_REASON_LOST and old.desired_state > types.TASK_STATE_RUNNING
-            yield DETAIL if is_old_news else FAILURE, action, failure_text(new)
+            yield _Fact(DETAIL if is_old_news else FAILURE, action, failure_text(new))
         elif after.state not in _PASSING_STATES:
-            yield DETAIL, action, after.error or after.message
+            yield _Fact(DETAIL, action, after.error or after.message)
     elif old.desired_state != new.desired_state:
         leaves_pod = new.partner_task_id and new.desired_state == task_states.SHUTDOWN
         level = CHANGE if leaves_pod and after.state == task_states.RUNNING else DETAIL
-        yield level, f"desired {task_states.state_name(new.desired_state)}", after.message
+        yield _Fact(level, f"desired {task_states.state_name(new.desired_state)}", after.message)
     elif before.health.state != after.health.state:
-        yield DETAIL, "health changed", after.health.last_output
+        yield _Fact(DETAIL, "health changed", after.health.last_output)
     elif before.paused != after.paused:
-        yield DETAIL, "paused" if after.paused else "resumed", after.notice
+        yield _Fact(DETAIL, "paused" if after.paused else "resumed", after.notice)
     elif after.oom_kills not in (0, before.oom_kills):
-        yield WARNING, "out of memory", "a process was killed"
+        yield _Fact(WARNING, "out of memory", "a process was killed")
     elif before.limits != after.limits and not after.limits.error:
-        yield DETAIL, "limits changed", after.notice
+        yield _Fact(DETAIL, "limits changed", after.notice)
     elif before.message != after.message:
-        yield DETAIL, "status changed", after.message
+        yield _Fact(DETAIL, "status changed", after.message)

@@ -42,7 +42,9 @@ class _Selection:
     def __init__(self, store: Store, request: EventsRequest, condition: str) -> None:
         if sum(len(each.values) for each in request.filters) > defaults.FILTER_SEARCHES:
             raise InvalidArgument("cannot filter", f"the limit is {defaults.FILTER_SEARCHES} values")
-        self._store, self._request, self._team = store, request, current_call().caller.team
+        self._store = store
+        self._request = request
+        self._team = current_call().caller.team
         self._values: list[object] = []
         self._wanted: dict[str, set[str]] = {}
         self.since_unix_ms = request.since_unix_ms
@@ -53,7 +55,8 @@ class _Selection:
             self._wanted.setdefault(each.key, set()).update(each.values, self._names(each.key, each.values))
         self._where = " AND ".join([condition, *self._conditions()])
         self._column = self._column_to_search()
-        self._parts = [f"tier = {tier}" for tier in (NOTABLE_TIERS if request.min_level else ALL_TIERS)]
+        tiers = NOTABLE_TIERS if request.min_level else ALL_TIERS
+        self._parts = [f"tier = {tier}" for tier in tiers]
         if self._column == "owner":
             owners = ("''", self._bind(TEAM_BUDGET + self._team))
             self._parts = [f"{part} AND owner = {owner}" for part in self._parts for owner in owners]
@@ -93,6 +96,7 @@ class _Selection:
     def _names(self, key: str, references: Iterable[str]) -> list[str]:
         """Returns the names of the existing objects that IDs or hostnames refer to. Events are stored by name."""
         items: Sequence[StoreObject] = self._store.all(_KINDS[key]) if key in _KINDS else ()
+        # An exact name wins over the start of an ID, and an empty reference would match every ID.
         starts = tuple(set(references).difference(map(name_of, items), [""]))
         return [
             name_of(item)
@@ -113,14 +117,17 @@ class _Selection:
             return False
         if "label" not in self._wanted:
             return True
+        # A task's events are stored without labels, so those of its service apply.
         services = self._store.find(Service, name=event.attributes["service"]) if event.kind == OBJECT_KIND_TASK else []
         labels = labels_of(services[0]) if services else event.labels
         return any(has_label(labels, value) for value in self._wanted["label"])
 
     def misses(self, gap: ClusterEvent) -> bool:
         """Returns whether a gap may hide selected events."""
-        budget, until_ms = gap.gap.budget, self._request.until_unix_ms
-        if gap.timestamp_unix_ms < self.since_unix_ms or (until_ms and until_ms < gap.gap.since_unix_ms):
+        budget = gap.gap.budget
+        is_earlier = gap.timestamp_unix_ms < self.since_unix_ms
+        is_later = self._request.until_unix_ms and self._request.until_unix_ms < gap.gap.since_unix_ms
+        if is_earlier or is_later:
             return False
         if budget.tier == EVENT_TIER_DETAILS and self._request.min_level:
             return False
@@ -153,7 +160,8 @@ class EventReader:
             InvalidArgument: a filter is not valid.
             Unavailable: the manager is stopping.
         """
-        selection, recorder = _Selection(self._store, request, condition), self._recorder
+        selection = _Selection(self._store, request, condition)
+        recorder = self._recorder
         with closing(self._store.signal()) as signal:
             end = await recorder.flush()
             if request.until_position:  # another manager fills a gap
@@ -183,7 +191,8 @@ class EventReader:
                 if signal.closed:
                     raise Unavailable("the event stream was interrupted", "the manager is stopping", "try again")
                 await asyncio.sleep(_BATCH_S)
-                after, is_past = end, False
+                is_past = False
+                after = end
                 end = await recorder.flush()
                 await recorder.wait_for_copies(after)
 
@@ -224,11 +233,13 @@ class EventReader:
             found = [event for event in page if selection.shows(event)]
             for gap in all_gaps:
                 gap.position = min(gap.position, end)
-                if after < gap.position <= reached and gap.gap.after_position < end and selection.misses(gap):
+                is_on_page = after < gap.position <= reached and gap.gap.after_position < end
+                if is_on_page and selection.misses(gap):
                     found.append(gap)
             for event in sorted(found, key=lambda event: event.position):
                 yield event
-            after, seek = reached, False
+            after = reached
+            seek = False
 
     async def object_events(self, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
         """Yields Swarm's events. Past ones include the starts and ends of this node's containers."""

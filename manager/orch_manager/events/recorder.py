@@ -94,9 +94,13 @@ class EventRecorder:
             )
             self._queue.append(_Entry(index, self._clock.unix_ms(), deriver=known))
         else:
-            time_ms = transactions[-1][0].proposed_at_unix_ms if transactions else 0
+            time_ms = 0
+            if transactions:
+                last, _ = transactions[-1]
+                time_ms = last.proposed_at_unix_ms
             self._queue.append(_Entry(index, time_ms, transactions))
-        if self._queued_changes > _BATCH_CHANGES and (self._saving is None or self._saving.done()):
+        is_saving = self._saving is not None and not self._saving.done()
+        if self._queued_changes > _BATCH_CHANGES and not is_saving:
             self._saving = asyncio.create_task(self._save(), name="events-batch")  # also while the log is replayed
 
     async def use(self, function: Callable[[EventDatabase], _T]) -> _T:
@@ -122,7 +126,8 @@ class EventRecorder:
 
     async def flush(self) -> int:
         """Records the queued entries. Returns the position up to which events can be read."""
-        entries, self._queue, self._queued_changes = self._queue, [], 0
+        entries, self._queue = self._queue, []
+        self._queued_changes = 0
         key = next((cluster.event_key for cluster in self._store.all(Cluster)), None)
         index, missing = await self.use(partial(self._record, entries, key))
         if any(gap not in self._missing for gap in missing):
@@ -136,7 +141,8 @@ class EventRecorder:
     ) -> tuple[int, list[ClusterEvent]]:
         if key is not None:
             database.use_key(key)
-        coverage, events = database.coverage, []
+        coverage = database.coverage
+        events = []
         for entry in entries:
             if entry.deriver is not None:
                 self._deriver = entry.deriver
@@ -156,14 +162,16 @@ class EventRecorder:
                 if entry.index <= coverage.index:  # the state was set back, and this index is used again
                     database.forget_after(last_position(entry.index - 1))
                 events += self._deriver.derive(entry.index, entry.transactions)
-            coverage.index, coverage.time_unix_ms = entry.index, max(coverage.time_unix_ms, entry.time_unix_ms)
+            coverage.index = entry.index
+            coverage.time_unix_ms = max(coverage.time_unix_ms, entry.time_unix_ms)
         if key is not None:
             database.add(events)
         return coverage.index, _missing(database)
 
     async def run(self) -> None:
         """Saves the events and fills gaps until cancelled."""
-        signal, copying = self._store.signal(), asyncio.create_task(self._keep_copying())
+        signal = self._store.signal()
+        copying = asyncio.create_task(self._keep_copying())
         try:
             while True:
                 await self._save()
@@ -239,6 +247,7 @@ class EventRecorder:
         async with aclosing(peers.events(address, request)) as stream:
             async for event in stream:
                 if event.HasField("gap"):
+                    # Their gap counts only as far as it overlaps with ours.
                     if gaps.is_missing(event):
                         event.gap.after_position = max(event.gap.after_position, gap.gap.after_position)
                         event.gap.since_unix_ms = max(event.gap.since_unix_ms, gap.gap.since_unix_ms)

@@ -29,7 +29,8 @@ def swarm_events(change: Event, time_unix_ms: int) -> list[ObjectEvent]:
 
 
 def _container_events(old: TaskStatus, task: Task) -> list[ObjectEvent]:
-    container, events = task.status.container, []
+    container = task.status.container
+    events = []
     if container.started_at_unix_ms and not old.container.started_at_unix_ms:
         events.append(container_event(task, task.status, "start", container.started_at_unix_ms))
     if container.started_at_unix_ms and old.state <= task_states.RUNNING < task.status.state:

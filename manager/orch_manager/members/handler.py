@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from orch_consensus.engine import Member, MembershipAction, Suffrage
 from orch_consensus.errors import MembershipError
+from orch_manager.api.autolock import current_key
 from orch_manager.engines import datastore_access, peer_node_id
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
@@ -18,7 +19,7 @@ from orch_manager.store.store import Store
 from orch_manager.upgrade.converter import check_manager_version
 from orch_proto import defaults
 from orch_proto import raft_pb2 as raft
-from orch_proto.objects_pb2 import Node
+from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.raft_pb2_grpc import RaftServicer, RaftStub
 from orch_raft.transport.service import RaftService
 from orch_rpc.addresses import Address, parse_address
@@ -50,7 +51,6 @@ class MembershipHandler(RaftServicer):
         roles: compares desired roles with Raft membership.
         channels: used to check that a joining manager is reachable.
         replication: returns the receiver of the embedded engine's messages, or None on etcd.
-        unlock_key: returns the cluster's unlock key, which is empty if autolock is off.
     """
 
     def __init__(
@@ -62,7 +62,6 @@ class MembershipHandler(RaftServicer):
         *,
         channels: ManagerChannels,
         replication: Callable[[], RaftService | None],
-        unlock_key: Callable[[], bytes],
     ) -> None:
         self._store = store
         self._leader = leader
@@ -70,7 +69,6 @@ class MembershipHandler(RaftServicer):
         self._roles = roles
         self._channels = channels
         self._replication = replication
-        self._unlock_key = unlock_key
 
     # ---- replication ---------------------------------------------------------------------------------
 
@@ -105,7 +103,7 @@ class MembershipHandler(RaftServicer):
             raise PermissionDenied(what, "its desired role is not manager", f"orch node promote {node_id}")
         if (access := datastore_access(self._store.engine)) is None:
             return raft.GetDatastoreResponse()
-        return raft.GetDatastoreResponse(access=access, unlock_key=self._unlock_key())
+        return raft.GetDatastoreResponse(access=access, unlock_key=current_key(self._store.all(Cluster)))
 
     async def Join(self, request: raft.RaftJoinRequest, context: _Context) -> raft.RaftJoinResponse:
         """Adds a manager as a learner. The reconciler promotes it to voter once it has caught up.
@@ -195,6 +193,7 @@ def _reachable_address(text: str, context: _Context, what: str) -> Address:
     if not address.is_unspecified:
         return address
     kind, _, rest = str(context.peer()).partition(":")
+    # The peer of a forwarded call is another manager.
     if kind not in ("ipv4", "ipv6") or current_call().caller.forwarded_by:
         raise InvalidArgument(what, "it advertises no usable address", "set one with --advertise-addr ADDRESS")
     return Address(rest.rpartition(":")[0].strip("[]").replace("%5B", "").replace("%5D", ""), address.port)

@@ -83,6 +83,11 @@ class JoinClient:
         member = own_member(self._engine.status())
         return member is not None and member.address == str(self._address)
 
+    def _awaits_datastore(self) -> bool:
+        """Returns whether the members are still unknown. On etcd, they are until the state has been read."""
+        status = self._engine.status()
+        return status.datastore is not None and not status.applied_index
+
     def _managers(self) -> list[Address]:
         status = self._engine.status()
         own = own_member(status)
@@ -95,8 +100,7 @@ class JoinClient:
         """Retries until this manager is a member with its current address, or knows no manager to contact."""
         pause_s = _MIN_BACKOFF_S
         attempt = 0
-        # On etcd, the members are only known once the state has been read.
-        while (status := self._engine.status()).datastore is not None and not status.applied_index:  # noqa: ASYNC110
+        while self._awaits_datastore():  # noqa: ASYNC110
             await asyncio.sleep(_MIN_BACKOFF_S)
         while not self._is_done():
             managers = self._managers()

@@ -36,17 +36,16 @@ class Roles:
         if member is None:
             return ""
         remaining = [
-            member.quorum_status
-            for member in members_of(self._engine)
-            if member.member.node_id == node_id or should_be_manager(reader.get(Node, member.member.node_id))
+            view.quorum_status
+            for view in members_of(self._engine)
+            if view.member.node_id == node_id or should_be_manager(reader.get(Node, view.member.node_id))
         ]
         return self._engine.quorum.removal_problem(remaining, member.member.raft_id)
 
     def advice(self, reader: StoreReader) -> list[str]:
         """Returns warnings about the desired number of managers."""
-        warning = self._engine.quorum.size_warning(
-            sum(1 for node in reader.find(Node, manages=True) if should_be_manager(node))
-        )
+        managers = sum(should_be_manager(node) for node in reader.find(Node, manages=True))
+        warning = self._engine.quorum.size_warning(managers)
         return [warning] if warning else []
 
     def certificate_advice(self, *, is_promoted: bool) -> list[str]:

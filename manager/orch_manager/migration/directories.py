@@ -55,8 +55,12 @@ class StateDirectory:
         write_file(self._retired, "".join(f"{member_id}\n" for member_id in sorted(retired)).encode())
         self._mark_obsolete(staged.old_access)
         for old in self.path.iterdir():
-            if old.name not in _NOT_THE_ENGINES:
-                shutil.rmtree(old) if old.is_dir() else old.unlink()
+            if old.name in _NOT_THE_ENGINES:
+                continue
+            if old.is_dir():
+                shutil.rmtree(old)
+            else:
+                old.unlink()
         sync_directory(self.path)
         self._next.rename(self._incoming)
         sync_directory(self.path)

@@ -77,7 +77,9 @@ class Migrator:
         members = self._store.engine.status().members
         voters = {member.node_id for member in members if member.suffrage is Suffrage.VOTER}
         desired = {node.id for node in self._store.find(Node, manages=True) if should_be_manager(node)}
-        if changing := (desired | {member.node_id for member in members}) - (desired & voters):
+        involved = desired | {member.node_id for member in members}
+        settled = desired & voters
+        if changing := involved - settled:
             raise FailedPrecondition(
                 _WHAT,
                 f"the promotion or demotion of {', '.join(sorted(map(self._name, changing)))} is not complete",
@@ -87,10 +89,12 @@ class Migrator:
 
     async def _switch(self, target: MigrationTarget, *, overwrite: bool) -> Sequence[Member]:
         """Prepares the new engine and retires the old one. Returns the members of the new one."""
-        store, spec = self._store, self._participant.own_spec(target)
+        store = self._store
+        spec = self._participant.own_spec(target)
         with translate_errors(_WHAT), _refusing_datastore():
             async with store.paused() as index:
-                old, status = self._managers(), store.engine.status()
+                old = self._managers()
+                status = store.engine.status()
                 membership = Membership(
                     tuple(replace(member, raft_id=new_raft_id()) for member in old),
                     status.removed_ids | {member.raft_id for member in old},
@@ -127,7 +131,8 @@ class Migrator:
     async def _finish(self, members: Sequence[Member]) -> list[str]:
         """Waits until all managers are these members and their leader has written. Returns warnings."""
         deadline_s = asyncio.get_running_loop().time() + _STEP_TIMEOUT_S
-        step, problem = MigrationStep(finish=True), "no manager leads"
+        step = MigrationStep(finish=True)
+        problem = "no manager leads"
         while asyncio.get_running_loop().time() < deadline_s:
             try:
                 answers = await self._everyone(members, step)
@@ -140,14 +145,12 @@ class Migrator:
             except FailedPrecondition as error:
                 problem = error.why
             await asyncio.sleep(POLL_S)
-        is_switched = any(member.raft_id == self._store.engine.status().member_id for member in members)
-        raise OutcomeUnknown(
-            "the state has moved, but not all managers have confirmed it"
-            if is_switched
-            else "the state may have moved",
-            problem,
-            "each manager completes it as soon as it can; then repeat the command to confirm it",
-        )
+        if any(member.raft_id == self._store.engine.status().member_id for member in members):
+            what = "the state has moved, but not all managers have confirmed it"
+        else:
+            what = "the state may have moved"
+        advice = "each manager completes it as soon as it can; then repeat the command to confirm it"
+        raise OutcomeUnknown(what, problem, advice)
 
     async def _everyone(self, members: Sequence[Member], step: MigrationStep) -> list[MigrationStatus]:
         """Runs a step on all managers.
@@ -174,8 +177,7 @@ class Migrator:
         return answers
 
     def _name(self, node_id: str) -> str:
-        node = self._store.get(Node, node_id)
-        return (node is not None and name_of(node)) or node_id
+        return name_of(self._store.get(Node, node_id) or Node()) or node_id
 
 
 @contextmanager

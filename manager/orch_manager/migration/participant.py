@@ -17,6 +17,7 @@ from orch_consensus.keys import Keyring
 from orch_consensus.replaceable import ReplaceableEngine
 from orch_etcd import provisioning
 from orch_etcd.directory import write_directory, write_spec
+from orch_manager.api.autolock import current_key
 from orch_manager.engines import datastore_access
 from orch_manager.members.view import is_leader, own_member
 from orch_manager.migration.directories import StateDirectory
@@ -24,6 +25,7 @@ from orch_manager.migration.settings import merged_spec
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec
+from orch_proto.objects_pb2 import Cluster
 from orch_proto.raft_pb2 import MigrationPlan, MigrationStatus, MigrationStep, MigrationTarget, StagedMigration
 from orch_proto.raft_pb2_grpc import MigrationServicer, MigrationStub
 from orch_raft.membership_encoding import membership_from_proto
@@ -48,7 +50,6 @@ class Participant(MigrationServicer):
         store: the cluster state. Its engine must be a `ReplaceableEngine`.
         directory: the state directory.
         open_engine: creates the engine to which the directory belongs, given the unlock key.
-        current_key: returns the cluster's unlock key, which is empty if autolock is off.
         dial: opens a channel to another manager. None for a standalone manager.
         client_certificate: the paths of the certificate and key for etcd with which this node joined, if any.
     """
@@ -59,7 +60,6 @@ class Participant(MigrationServicer):
         directory: Path,
         *,
         open_engine: Callable[[bytes | None], ConsensusEngine],
-        current_key: Callable[[], bytes],
         dial: Callable[[str], grpc.aio.Channel] | None,
         client_certificate: tuple[str, str],
     ) -> None:
@@ -68,7 +68,6 @@ class Participant(MigrationServicer):
         self._engine = store.engine
         self._directory = StateDirectory(directory)
         self._open_engine = open_engine
-        self._current_key = current_key
         self._dial = dial
         self._client_certificate = client_certificate
         self._staged: StagedMigration | None = None
@@ -87,7 +86,8 @@ class Participant(MigrationServicer):
         """
         if self._engine.status().member_id in self._directory.retired_ids():
             raise StateMoved(self._directory.path)
-        self._staged, self._unlock_key = self._directory.recover(), unlock_key
+        self._staged = self._directory.recover()
+        self._unlock_key = unlock_key
 
     def own_spec(self, target: MigrationTarget) -> DatastoreSpec:
         """Returns this manager's settings for a datastore. Raises `InvalidArgument` if they are not valid."""
@@ -162,9 +162,10 @@ class Participant(MigrationServicer):
         own = own_member(self._engine.status())
         membership = membership_from_proto(plan.membership)
         member = next((each for each in membership.members if own and each.node_id == own.node_id), None)
-        if own is None or member is None or self._staged is not None or self._store.index != plan.index:
+        is_overtaken = self._staged is not None or self._store.index != plan.index
+        if own is None or member is None or is_overtaken:
             raise Unavailable(_WHAT, "the state has changed meanwhile", "try again")
-        unlock_key = self._current_key() or None
+        unlock_key = current_key(self._store.all(Cluster)) or None
         write: Callable[[Path], None]
         if plan.HasField("access"):
             plan.access.spec.CopyFrom(self.own_spec(plan.target))
@@ -232,10 +233,11 @@ class Participant(MigrationServicer):
         # The old engine may have lost its quorum to those who have switched.
         answers = [] if self._store.is_retired else await self._ask(members)
         in_use = {member_id for each in answers if each for member_id in each.member_ids}
+        has_any_switched = any(member.raft_id in in_use for member in members)
         async with self.lock:
             try:
                 await self._discard_if_overtaken()
-                if self._staged is staged and (self._store.is_retired or any(m.raft_id in in_use for m in members)):
+                if self._staged is staged and (self._store.is_retired or has_any_switched):
                     await self._engine.replace(partial(self._switch, staged))
                     self._staged = None
                     self._may_erase.set()
@@ -250,7 +252,8 @@ class Participant(MigrationServicer):
 
     async def _discard_if_overtaken(self) -> None:
         """Discards a staged migration once the old log has another entry, after which it cannot be retired."""
-        if (staged := self._staged) is not None and self._store.index > staged.index:
+        staged = self._staged
+        if staged is not None and self._store.index > staged.index:
             await asyncio.to_thread(self._directory.discard, staged)
             self._staged = None
             self._may_erase.set()

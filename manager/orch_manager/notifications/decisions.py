@@ -1,18 +1,32 @@
-"""Decides which problems to announce and to clear, and when. No I/O."""
+"""Decides which problems to announce and to clear, and when. No I/O.
+
+One failure causes many problems, and some pass by themselves. A message for each would soon be ignored. So a problem
+must last before it is announced, and stay away before it is cleared. Its consequences share its message. Once one
+problem is due, those that soon would be join its message, and the same goes for clearing.
+"""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from orch_model.status.problems import ClusterProblem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Announcement, NotificationRecord
 
-#: Since when an object has had a problem that is news (True), or has been free of its announced ones (False).
+
+class _Trend(Enum):
+    #: The object has a problem that is news.
+    TROUBLED = auto()
+    #: It is free of its announced problems.
+    RECOVERED = auto()
+
+
+#: Since when each object has been troubled or has recovered.
 #: They are kept by object, because the cause of a service's trouble can change while the trouble lasts.
-Timers = Mapping[tuple[str, bool], int]
+Timers = Mapping[tuple[str, _Trend], int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,43 +53,49 @@ def decide(record: NotificationRecord, timers: Timers, problems: Sequence[Cluste
         if problem.key not in known and (root := known.get(roots[problem.key])):
             known[problem.key] = _announcement(problem, root.at_unix_ms, is_consequence=True)
 
-    waits = {
-        problem.key: wait_ms
-        for problem in problems
-        if roots[problem.key] == problem.key or problem.key not in known
-        if (wait_ms := _wait_ms(problem, known.get(problem.key)))
-    }
+    waits_ms = {}
+    for problem in problems:
+        is_known_consequence = roots[problem.key] != problem.key and problem.key in known
+        wait_ms = _wait_ms(problem, known.get(problem.key))
+        if wait_ms and not is_known_consequence:
+            waits_ms[problem.key] = wait_ms
     subjects = {problem.key: _subject(problem) for problem in problems}
     recovered = {each.subject for each in known.values()}.difference(subjects.values())
-    states = [*((subjects[key], True) for key in waits), *((subject, False) for subject in recovered)]
-    timers = {state: min(timers.get(state, now_ms), now_ms) for state in states}
+    trends = [(subjects[key], _Trend.TROUBLED) for key in waits_ms]
+    trends += [(subject, _Trend.RECOVERED) for subject in recovered]
+    timers = {trend: min(timers.get(trend, now_ms), now_ms) for trend in trends}  # the clock may have been set back
 
-    def due_roots(early_ms: int) -> set[str]:
-        return {roots[key] for key, ms in waits.items() if now_ms - timers[subjects[key], True] >= ms - early_ms}
-
-    # Once one problem is due, those that soon would be join its message. The same goes for clearing.
-    due = due_roots(defaults.NOTIFY_GATHER_MS) if due_roots(0) else set()
-    rank = {root: index for index, root in enumerate(dict.fromkeys(roots.values()))}
-    announce = [problem for problem in problems if roots[problem.key] in due]
-    announce.sort(key=lambda problem: (rank[roots[problem.key]], roots[problem.key] != problem.key))
+    left_ms = {key: timers[subjects[key], _Trend.TROUBLED] + wait_ms - now_ms for key, wait_ms in waits_ms.items()}
+    due: set[str] = set()
+    if any(each <= 0 for each in left_ms.values()):
+        due = {roots[key] for key, each in left_ms.items() if each <= defaults.NOTIFY_GATHER_MS}
+    announce = _with_consequences(due, problems, roots)
     cleared = [each for each in record.cleared if now_ms - each.at_unix_ms < defaults.NOTIFY_FLAPPING_WINDOW_MS]
     earlier = Counter(each.key for each in cleared)
     for problem in announce:
         known[problem.key] = new = _announcement(problem, now_ms, is_consequence=problem.key not in due)
         new.is_flapping = not new.is_consequence and earlier[problem.key] + 1 >= defaults.NOTIFY_FLAPPING_COUNT
-        timers.pop((new.subject, True), None)
+        timers.pop((new.subject, _Trend.TROUBLED), None)
 
-    def is_gone(each: Announcement, for_ms: int) -> bool:
-        for_ms = defaults.NOTIFY_FLAPPING_CLEAR_MS if each.is_flapping else for_ms
-        return now_ms - timers.get((each.subject, False), now_ms) >= for_ms
-
-    clear = _over(known.values(), is_gone, defaults.NOTIFY_GATHER_MS) if _over(known.values(), is_gone, 0) else []
+    clear = []
+    if _over(known.values(), timers, now_ms, early_ms=0):
+        clear = _over(known.values(), timers, now_ms, early_ms=defaults.NOTIFY_GATHER_MS)
     cleared += [Announcement(key=each.key, at_unix_ms=now_ms) for each in clear if not each.is_consequence]
-    # A consequence that ends long before its cause, such as a replaced task, is not worth a message.
-    ended = {each.key for each in clear} | {
-        key for key, each in known.items() if each.is_consequence and is_gone(each, defaults.NOTIFY_STRAGGLER_MS)
-    }
+    ended = {each.key for each in clear}
+    for key, each in known.items():
+        # A consequence that ends long before its cause, such as a replaced task, is not worth a message.
+        if each.is_consequence and _is_gone(each, timers, now_ms, defaults.NOTIFY_STRAGGLER_MS):
+            ended.add(key)
     return Decision(announce, clear, [each for key, each in known.items() if key not in ended], cleared, timers)
+
+
+def _with_consequences(
+    due: Collection[str], problems: Sequence[ClusterProblem], roots: Mapping[str, str]
+) -> list[ClusterProblem]:
+    """Returns the problems with these keys, worst first, each followed by its consequences."""
+    rank = {root: index for index, root in enumerate(dict.fromkeys(roots.values()))}
+    chosen = (problem for problem in problems if roots[problem.key] in due)
+    return sorted(chosen, key=lambda problem: (rank[roots[problem.key]], roots[problem.key] != problem.key))
 
 
 def _root(problem: ClusterProblem, present: Mapping[str, ClusterProblem]) -> str:
@@ -108,17 +128,22 @@ def _announcement(problem: ClusterProblem, at_unix_ms: int, *, is_consequence: b
     )
 
 
-def _over(
-    announced: Iterable[Announcement], is_gone: Callable[[Announcement, int], bool], early_ms: int
-) -> list[Announcement]:
+def _is_gone(announced: Announcement, timers: Timers, now_ms: int, for_ms: int) -> bool:
+    if announced.is_flapping:
+        for_ms = defaults.NOTIFY_FLAPPING_CLEAR_MS
+    return now_ms - timers.get((announced.subject, _Trend.RECOVERED), now_ms) >= for_ms
+
+
+def _over(announced: Collection[Announcement], timers: Timers, now_ms: int, *, early_ms: int) -> list[Announcement]:
     """Returns the problems to clear: all those of a message together, unless some of them take much longer."""
     messages: defaultdict[int, list[Announcement]] = defaultdict(list)
     for each in announced:
         messages[each.at_unix_ms].append(each)
     over = []
     for group in messages.values():
-        gone = [each for each in group if is_gone(each, defaults.NOTIFY_CLEAR_MS - early_ms)]
-        overdue = any(is_gone(each, defaults.NOTIFY_STRAGGLER_MS) and not each.is_consequence for each in gone)
+        gone = [each for each in group if _is_gone(each, timers, now_ms, defaults.NOTIFY_CLEAR_MS - early_ms)]
+        causes = (each for each in gone if not each.is_consequence)
+        overdue = any(_is_gone(each, timers, now_ms, defaults.NOTIFY_STRAGGLER_MS) for each in causes)
         if len(gone) == len(group) or overdue:
             over += gone
     return over

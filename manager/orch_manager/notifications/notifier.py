@@ -51,7 +51,10 @@ class Notifier:
         metrics: ManagerMetrics,
         clock: Clock,
     ) -> None:
-        self._store, self._info, self._metrics, self._clock = store, info, metrics, clock
+        self._store = store
+        self._info = info
+        self._metrics = metrics
+        self._clock = clock
         self._event_reader = events
         self._events: list[ClusterEvent] = []
         self._events_due_s = 0.0
@@ -81,11 +84,13 @@ class Notifier:
         """Returns when the last destination has been removed."""
         self._timers = {}
         senders: dict[str, asyncio.Task[None]] = {}
-        finder, seen_index, seen_s = ProblemFinder(self._store), -1, 0.0
+        finder = ProblemFinder(self._store)
+        seen_index, seen_s = -1, 0.0
         async with TaskGroup() as group:
             while destinations := self.stored().destinations:
                 now_s = self._clock.monotonic_s()
-                if self._store.index != seen_index or self._timers or now_s - seen_s >= _IDLE_PERIOD_S:
+                is_check_due = self._store.index != seen_index or self._timers or now_s - seen_s >= _IDLE_PERIOD_S
+                if is_check_due:
                     seen_index, seen_s = self._store.index, now_s
                     try:
                         await self._look(finder)
@@ -95,8 +100,12 @@ class Notifier:
                 await self._save()
                 senders = {key: task for key, task in senders.items() if not task.done()}
                 for each in destinations:
-                    if each.id not in senders and (each.heartbeat or self.queued(each)):
-                        senders[each.id] = group.create_task((self._beat if each.heartbeat else self._drain)(each))
+                    if each.id in senders:
+                        continue
+                    if each.heartbeat:
+                        senders[each.id] = group.create_task(self._beat(each))
+                    elif self.queued(each):
+                        senders[each.id] = group.create_task(self._drain(each))
                 await asyncio.sleep(_PERIOD_S)
             for task in senders.values():
                 task.cancel()
@@ -107,7 +116,9 @@ class Notifier:
             self._timers = {}
             del self.record.open[:]
             return
-        events, info, now_ms = await self._recent_failures(), await self._info(), self._clock.unix_ms()
+        events = await self._recent_failures()
+        info = await self._info()
+        now_ms = self._clock.unix_ms()
         problems = await self._store.read_in_thread("", partial(finder.find, now_ms, info, events))
         decision = decide(self.record, self._timers, problems, now_ms)
         messages = messages_for(decision, info.cluster, now_ms)
@@ -144,7 +155,8 @@ class Notifier:
         for index, message in reversed(list(enumerate(outbox))):
             waiting = [names[key] for key in message.destination_ids if key in names]
             is_old = self._clock.unix_ms() - message.created_at_unix_ms > defaults.NOTIFY_RETRY_MS
-            if not waiting or is_old or len(outbox) - index > defaults.NOTIFY_OUTBOX_MESSAGES:
+            is_surplus = len(outbox) - index > defaults.NOTIFY_OUTBOX_MESSAGES
+            if not waiting or is_old or is_surplus:
                 for name in waiting:
                     _log.error("notify.dropped", destination=name, title=message.title)
                     self._metrics.notifications.labels(name, "dropped").inc()
@@ -169,10 +181,13 @@ class Notifier:
         """Sends one heartbeat if the cluster works, and returns when the next one is due."""
         due_s = self._clock.monotonic_s() + defaults.NOTIFY_HEARTBEAT_MS / 1000 - _PERIOD_S
         works = await self._is_current() and self._store.engine.status().problem is None
-        if works and not await self._attempt(destination, Notification()):
+        if not works:
+            await asyncio.sleep(_FIRST_RETRY_S)
+            return
+        if not await self._attempt(destination, Notification()):
             await asyncio.sleep(_FIRST_RETRY_S)
             await self._attempt(destination, Notification())
-        await asyncio.sleep(due_s - self._clock.monotonic_s() if works else _FIRST_RETRY_S)
+        await asyncio.sleep(due_s - self._clock.monotonic_s())
 
     async def _attempt(self, destination: Destination, message: Notification) -> bool:
         if (url := self.stored().urls.get(destination.id)) is None:

@@ -42,7 +42,8 @@ class _Failures(logging.Handler):
 
 def _request(url: str, payload: dict[str, str] | None) -> str:
     """Posts JSON to a webhook, or requests a heartbeat URL. A redirect would turn a POST into a GET."""
-    method, timeout_s = "POST" if payload else "GET", NOTIFY_ANSWER_TIMEOUT_MS / 1000
+    method = "POST" if payload else "GET"
+    timeout_s = NOTIFY_ANSWER_TIMEOUT_MS / 1000
     try:
         response = requests.request(
             method, url, json=payload, timeout=timeout_s, allow_redirects=not payload, stream=True

@@ -110,7 +110,10 @@ class ManagerMetrics:
         if enabled != self._exports_own_log:
             self._exports_own_log = enabled
             for metric in (self.fsync_duration, self.log_bytes, self.snapshots_sent):
-                (self.registry.register if enabled else self.registry.unregister)(metric)
+                if enabled:
+                    self.registry.register(metric)
+                else:
+                    self.registry.unregister(metric)
 
     # ---- hooks ---------------------------------------------------------------------------------------
 
@@ -285,9 +288,10 @@ class StateCollector:
         if status.role is Role.LEADER:
             quorum = self._store.engine.quorum
             tolerance.add_metric([], quorum.failure_tolerance(member.quorum_status for member in members))
-            for item in members if status.peers else ():
-                match.add_metric([item.member.node_id], item.match)
-                reach.add_metric([item.member.node_id], float(item.reachable))
+            if status.peers:
+                for item in members:
+                    match.add_metric([item.member.node_id], item.match)
+                    reach.add_metric([item.member.node_id], float(item.reachable))
         yield tolerance
         yield reach
         if status.datastore is None:
@@ -298,7 +302,9 @@ class ObjectCollector:
     """The gauges whose number grows with the cluster."""
 
     def __init__(self, store: Store, census: Census, clock: Clock) -> None:
-        self._store, self._census, self._clock = store, census, clock
+        self._store = store
+        self._census = census
+        self._clock = clock
 
     async def in_thread(self) -> list[Metric]:
         """Runs `collect` beside the event loop. A manager without the state would report an empty cluster."""
@@ -330,10 +336,8 @@ class ObjectCollector:
         family = GaugeMetricFamily("orch_tasks", "Tasks by observed state.", labels=["state"])
         counted: Counter[str] = Counter({task_states.state_name(state): 0 for state in TaskState.values()})
         counted.update(self._census.by_state())
-        now_ms, pending = (
-            self._clock.unix_ms(),
-            (each.pending_since_unix_ms for each in self._census.by_service().values()),
-        )
+        now_ms = self._clock.unix_ms()
+        pending = (each.pending_since_unix_ms for each in self._census.by_service().values())
         oldest_ms = max([0, *(now_ms - since_ms for since_ms in pending if since_ms is not None)])
         for state, count in counted.items():
             family.add_metric([state], count)
@@ -382,30 +386,26 @@ class ObjectCollector:
         yield from self._schedules()
 
     def _schedules(self) -> Iterator[Metric]:
-        due, success, trouble = families = [
-            GaugeMetricFamily(f"orch_job_{name}", text, labels=["stack", "service"])
-            for name, text in (
-                ("next_run_timestamp_seconds", "When a scheduled job is due next; 0 while it is suspended."),
-                ("last_success_timestamp_seconds", "When a run of a scheduled job last succeeded, or 0."),
-                ("run_failed", "1 from a run that did not succeed or was missed, until a later one succeeds."),
-            )
-        ]
+        def gauge(name: str, text: str) -> GaugeMetricFamily:
+            return GaugeMetricFamily(f"orch_job_{name}", text, labels=["stack", "service"])
+
+        due = gauge("next_run_timestamp_seconds", "When a scheduled job is due next; 0 while it is suspended.")
+        success = gauge("last_success_timestamp_seconds", "When a run of a scheduled job last succeeded, or 0.")
+        trouble = gauge("run_failed", "1 from a run that did not succeed or was missed, until a later one succeeds.")
         for service in filter(is_scheduled, self._store.all(Service)):
             named, status = _labels_of(self._store, service), service.job_status
             due.add_metric(named, status.next_due_unix_ms / 1000)
             success.add_metric(named, status.last_success_unix_ms / 1000)
             trouble.add_metric(named, status.HasField("trouble") and not is_suspended(service))
-        yield from families
+        yield from (due, success, trouble)
 
     def _certificates(self) -> Iterator[Metric]:
-        start, expiry, failing = (
-            GaugeMetricFamily(f"orch_certificate_{name}", text, labels=["host", "source"])
-            for name, text in (
-                ("start_timestamp_seconds", "Start of the validity of a routed host's certificate."),
-                ("expiry_timestamp_seconds", "Expiry of a routed host's certificate."),
-                ("failing", "1 if the last attempt to obtain or renew it failed."),
-            )
-        )
+        def gauge(name: str, text: str) -> GaugeMetricFamily:
+            return GaugeMetricFamily(f"orch_certificate_{name}", text, labels=["host", "source"])
+
+        start = gauge("start_timestamp_seconds", "Start of the validity of a routed host's certificate.")
+        expiry = gauge("expiry_timestamp_seconds", "Expiry of a routed host's certificate.")
+        failing = gauge("failing", "1 if the last attempt to obtain or renew it failed.")
         for certificate in self._store.all(HostCertificate):
             if self._store.find(Service, host=certificate.id):
                 status = certificate.status

@@ -47,7 +47,8 @@ def _task_line(old: Task | None, new: Task | None) -> None:
         return
     status = new.status
     if old is None or old.status.state != status.state:
-        (bound.info if status.state >= task_states.RUNNING or status.unschedulable else bound.debug)(
+        log = bound.info if status.state >= task_states.RUNNING or status.unschedulable else bound.debug
+        log(
             "task.state",
             state=task_states.state_name(status.state),
             node=new.node_id,
@@ -110,22 +111,20 @@ async def audit_rejections(store: Store, faults: Faults) -> None:
 def _is_rejection(event: Event) -> bool:
     """Returns whether a task's node has just rejected it, failed to start it, or killed it for its disk usage."""
     old, task = event.old, event.new
-    return (
-        isinstance(task, Task)
-        and task_states.has_failed(task)
-        and isinstance(old, Task)
-        and not task_states.is_terminal(old)
-        and (task.status.state == task_states.REJECTED or task.status.reason in _DENIALS)
-    )
+    if not isinstance(old, Task) or not isinstance(task, Task):
+        return False
+    has_just_failed = task_states.has_failed(task) and not task_states.is_terminal(old)
+    return has_just_failed and (task.status.state == task_states.REJECTED or task.status.reason in _DENIALS)
 
 
 def _audit_rejection(store: Store, task: Task) -> None:
     reason = task.status.reason
     node = store.get(Node, task.node_id)
     caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
-    method, verb = (
-        ("Node/DiskLimit", "run") if reason == types.FAILURE_REASON_DISK_LIMIT else ("Node/StartTask", "start")
-    )
+    if reason == types.FAILURE_REASON_DISK_LIMIT:
+        method, verb = "Node/DiskLimit", "run"
+    else:
+        method, verb = "Node/StartTask", "start"
     name = name_of(task)
     action = AuditAction(f"{verb} task {name} on {name_of(node) if node else task.node_id}", f"task {name}", task.id)
     record_refusal(method, caller, action, (_DENIALS | _REJECTIONS).get(reason, Denial.START))

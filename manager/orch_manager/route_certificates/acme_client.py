@@ -77,7 +77,8 @@ def _plain(text: object) -> str:
 
 def _wait_for_nodes(order: Order, thumbprint: str) -> None:
     """Asks each node what the CA will ask. A firewall may hide nodes from the leader, so silence only delays."""
-    deadline_s, token = time.monotonic() + order.wait_ms / 1000, secrets.token_urlsafe(32)
+    deadline_s = time.monotonic() + order.wait_ms / 1000
+    token = secrets.token_urlsafe(32)
     expected = f"{token}.{thumbprint}".encode()
     answered = threading.Event()
 
@@ -96,7 +97,8 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
         with requests.Session() as session, suppress(IndexError):  # no node is left
             session.trust_env = False  # no proxy
             while time.monotonic() < deadline_s:
-                if ask(session, node := waiting.popleft()):
+                node = waiting.popleft()
+                if ask(session, node):
                     answered.set()
                 else:
                     waiting.append(node)
@@ -119,7 +121,8 @@ def _sign_in(acme: client.ClientV2, email: str) -> None:
         acme.new_account(wanted)
     except errors.ConflictError as known:
         account = messages.RegistrationResource(uri=known.location, body=messages.Registration())
-        if (account := acme.query_registration(account)).body.contact != wanted.contact:
+        account = acme.query_registration(account)
+        if account.body.contact != wanted.contact:
             acme.update_registration(account, messages.Registration(contact=wanted.contact))
 
 
@@ -164,6 +167,20 @@ def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> N
         _issue(acme, account, order, outcome)
 
 
+def _explain_problem(problem: messages.Error, host: str, *, is_about_request: bool) -> str:
+    """Words a problem that the CA reports. The address that it has tried is only in its own text."""
+    detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
+    if ipv6 := re.search(r"(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}(?=\]|: )", detail):
+        address = f"[{ipv6[0]}]:{defaults.HTTP_PORT} (the name's AAAA record)"
+    else:
+        ipv4 = re.search(r"(\d+\.){3}\d+", detail)
+        address = f"{ipv4[0] if ipv4 else host}:{defaults.HTTP_PORT}"
+    code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
+    if code == "unauthorized" and is_about_request:
+        code = ""  # the CA refuses the account, not the answer to a challenge
+    return _PROBLEMS.get(code, "the CA refused: {detail}").format(address=address, detail=detail)
+
+
 def _reason(error: Exception, order: Order) -> str:
     if isinstance(error, _NotReadyError):
         return f"no node answers on port {defaults.HTTP_PORT}; see orch doctor"
@@ -171,14 +188,7 @@ def _reason(error: Exception, order: Order) -> str:
     if isinstance(error, errors.ValidationError):
         problem = next(each.error for each in error.failed_authzrs[0].body.challenges if each.error)
     if isinstance(problem, messages.Error):
-        detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
-        found = re.search(r"(\d+\.){3}\d+", detail)
-        address = f"{found[0] if found else order.host}:{defaults.HTTP_PORT}"
-        if found := re.search(r"(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}(?=\]|: )", detail):
-            address = f"[{found[0]}]:{defaults.HTTP_PORT} (the name's AAAA record)"
-        code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
-        text = _PROBLEMS.get(code) if code != "unauthorized" or problem is not error else None  # not the account's
-        return (text or "the CA refused: {detail}").format(address=address, detail=detail)
+        return _explain_problem(problem, order.host, is_about_request=problem is error)
     if isinstance(error, errors.TimeoutError):
         return "the CA did not finish the order in time"
     if isinstance(error, errors.ClientError) and error.args and isinstance(error.args[0], requests.Response):

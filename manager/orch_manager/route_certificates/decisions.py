@@ -45,10 +45,8 @@ def describe(pem: bytes) -> CertificateStatus:
     if not pem:
         return CertificateStatus()
     leaf = x509.load_pem_x509_certificate(pem)
-    organisation, name = (
-        "".join(str(each.value) for each in leaf.issuer.get_attributes_for_oid(kind)[:1])
-        for kind in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME)
-    )
+    organisation = _issuer_attribute(leaf, NameOID.ORGANIZATION_NAME)
+    name = _issuer_attribute(leaf, NameOID.COMMON_NAME)
     issuer = name if organisation in name or name.startswith("orch ") else f"{organisation} {name}"
     return CertificateStatus(
         issuer="".join(filter(str.isprintable, issuer.strip()[:100])),
@@ -57,7 +55,13 @@ def describe(pem: bytes) -> CertificateStatus:
     )
 
 
+def _issuer_attribute(leaf: x509.Certificate, kind: x509.ObjectIdentifier) -> str:
+    attributes = leaf.issuer.get_attributes_for_oid(kind)
+    return str(attributes[0].value) if attributes else ""
+
+
 def _renewal_ms(status: CertificateStatus) -> int:
+    """Returns when a third of the lifetime is left."""
     return status.not_after_unix_ms - (status.not_after_unix_ms - status.not_before_unix_ms) // 3
 
 
@@ -76,25 +80,34 @@ def settle(item: HostCertificate, wanted: Wanted, local_ca: str, sign: Callable[
         sign: returns a new certificate and key from the local CA.
         now_ms: the time.
     """
-    record, error = item.acme, ""
+    record = item.acme
+    error = ""
     _forget_the_past(record, now_ms)
     if wanted.directory and record.settings != wanted.settings:
-        record.settings, record.error, record.failures = wanted.settings, "", 0
+        # The earlier failures say nothing about the new settings.
+        record.settings = wanted.settings
+        record.error, record.failures = "", 0
         record.retry_unix_ms = record.hold_unix_ms = record.check_unix_ms = 0
     if wanted.secret is not None and item.secret_id != wanted.secret.id:
         try:
-            item.pem, item.secret_id = read_own_certificate(wanted.secret.spec.data, item.id).pem, wanted.secret.id
+            item.pem = read_own_certificate(wanted.secret.spec.data, item.id).pem
+            item.secret_id = wanted.secret.id
         except ValueError as problem:
             error = f"secret {wanted.secret.spec.annotations.name} {problem}"
     if wanted.secret is not None and not error:
         source = SECRET
     elif wanted.directory and record.pem:  # one from another directory is still better than the local CA's
-        source, item.pem, item.secret_id = ACME, record.pem, ""
+        source = ACME
+        item.pem = record.pem
+        item.secret_id = ""
     else:
+        source = LOCAL
         old = item.status
-        if old.source != LOCAL or old.issuer != local_ca or not old.not_before_unix_ms <= now_ms < _renewal_ms(old):
+        is_from_local_ca = old.source == LOCAL and old.issuer == local_ca
+        is_fresh = old.not_before_unix_ms <= now_ms < _renewal_ms(old)
+        if not (is_from_local_ca and is_fresh):
             item.pem = sign()
-        source, item.secret_id = LOCAL, ""
+        item.secret_id = ""
     status = describe(item.pem)
     status.host, status.source, status.error = item.id, source, error
     status.is_provisional = bool(error or (wanted.directory and not is_renewal(record, wanted.directory)))
@@ -108,16 +121,20 @@ def _forget_the_past(record: AcmeRecord, now_ms: int) -> None:
     if record.pem and describe(record.pem).not_after_unix_ms <= now_ms:
         record.pem, record.suggested_unix_ms = b"", 0
     for times in (record.failed_unix_ms, record.unfinished_unix_ms):  # `min` undoes a step of the clock
-        if (recent := [min(each, now_ms) for each in times if now_ms - each < _VALIDATION_WINDOW_MS]) != times:
+        recent = [min(each, now_ms) for each in times if now_ms - each < _VALIDATION_WINDOW_MS]
+        if recent != times:
             times[:] = recent
     if max(record.retry_unix_ms, record.hold_unix_ms) > now_ms + _LONGEST_HOLD_MS:  # the clock was ahead
         record.retry_unix_ms = record.hold_unix_ms = 0
 
 
 def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted, now_ms: int) -> None:
-    record, limit = item.acme, ""
+    """Sets the next attempt to the first time that the back-off and all limits allow."""
+    record = item.acme
+    limit = ""
     earliest_ms = [record.retry_unix_ms, record.hold_unix_ms, min(item.meta.created_at_unix_ms or now_ms, now_ms)]
-    if len(used := sorted([*record.failed_unix_ms, *record.unfinished_unix_ms])) >= defaults.ACME_FAILED_VALIDATIONS:
+    used = sorted([*record.failed_unix_ms, *record.unfinished_unix_ms])
+    if len(used) >= defaults.ACME_FAILED_VALIDATIONS:
         earliest_ms.append(used[-defaults.ACME_FAILED_VALIDATIONS] + _VALIDATION_WINDOW_MS)
         limit = f"{len(used)} orders have failed or were interrupted within an hour"
     recent = [each for each in wanted.owner_orders if now_ms - each < NEW_ORDERS_WINDOW_MS]
@@ -127,7 +144,10 @@ def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted
         earliest_ms.append(recent[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
         limit = f"this stack and those named like it have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
     may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + defaults.ACME_ORDER_TIMEOUT_MS
-    status.error, status.failures = record.error or ("" if may_be_running else limit), record.failures
+    if may_be_running:
+        limit = ""  # the order that has reached it may still succeed
+    status.error = record.error or limit
+    status.failures = record.failures
     status.next_attempt_unix_ms = max(earliest_ms)
     status.terms_url, status.terms_unix_ms = record.terms_url, record.terms_unix_ms
 
@@ -136,7 +156,10 @@ def due_ms(item: HostCertificate, wanted: Wanted, now_ms: int) -> int | None:
     """Returns when time alone next changes what `settle` decides."""
     record, status = item.acme, item.status
     times = [describe(record.pem).not_after_unix_ms, status.next_attempt_unix_ms]
-    times += [_renewal_ms(status) if status.source == LOCAL else 0, record.check_unix_ms if wanted.directory else 0]
+    if status.source == LOCAL:
+        times.append(_renewal_ms(status))
+    if wanted.directory:
+        times.append(record.check_unix_ms)
     times += [each + defaults.ACME_ORDER_TIMEOUT_MS for each in record.unfinished_unix_ms]
     return min((each for each in times if each > now_ms), default=None)
 
@@ -144,7 +167,9 @@ def due_ms(item: HostCertificate, wanted: Wanted, now_ms: int) -> int | None:
 def shelve(item: HostCertificate, now_ms: int, *, has_room: bool) -> None:
     """Reduces a host without routes to its limits and, if there is room, its ACME certificate."""
     _forget_the_past(item.acme, now_ms)
-    item.pem = item.acme.pem = item.acme.pem if has_room else b""
+    if not has_room:
+        item.acme.pem = b""
+    item.pem = item.acme.pem
     item.secret_id = item.acme.terms_url = ""
     item.ClearField("status")
 
@@ -158,7 +183,8 @@ def kept_until_ms(record: AcmeRecord) -> int:
 def begin(record: AcmeRecord, now_ms: int) -> None:
     """Records an order before it starts, so that it counts even if the leader dies."""
     record.unfinished_unix_ms.append(now_ms)
-    record.hold_unix_ms, record.terms_url = now_ms + _SPACING_MS, ""
+    record.hold_unix_ms = now_ms + _SPACING_MS
+    record.terms_url = ""
 
 
 def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) -> None:
@@ -166,8 +192,11 @@ def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) ->
     issued, error = describe(outcome.pem.encode()), outcome.error
     if not error and issued.not_after_unix_ms > now_ms:
         del record.unfinished_unix_ms[:]  # the host validates, so interrupted orders did not fail to
-        record.pem, record.directory, record.error, record.failures = outcome.pem.encode(), directory, "", 0
-        record.suggested_unix_ms, record.check_unix_ms = 0, now_ms + _CHECK_MS
+        record.pem = outcome.pem.encode()
+        record.directory = directory
+        record.error, record.failures = "", 0
+        record.suggested_unix_ms = 0
+        record.check_unix_ms = now_ms + _CHECK_MS
         record.retry_unix_ms = now_ms + min(HOUR_MS, (issued.not_after_unix_ms - now_ms) // 2)  # never in a loop
         return
     del record.unfinished_unix_ms[-1:]
@@ -178,7 +207,8 @@ def finish(record: AcmeRecord, outcome: Outcome, directory: str, now_ms: int) ->
     if record.pem:  # try a few more times before it expires
         delay_ms = min(delay_ms, (describe(record.pem).not_after_unix_ms - now_ms) // 3)
     record.error = error or "the CA's certificate has already expired; check the managers' clocks"
-    record.failures, record.retry_unix_ms = record.failures + 1, now_ms + delay_ms
+    record.failures += 1
+    record.retry_unix_ms = now_ms + delay_ms
     record.hold_unix_ms = max(record.hold_unix_ms, now_ms + min(outcome.retry_after_ms, _LONGEST_HOLD_MS))
 
 

@@ -1,4 +1,10 @@
-"""The leader service that keeps a certificate for every routed host, and reports it in the host's services."""
+"""The leader service that keeps a certificate for every routed host, and reports it in the host's services.
+
+An order takes time, can fail and counts against the CA's rate limits, but a host must be served at once. So the work
+has two parts. A visit settles a host: it stores the best certificate at hand, if only one from the local CA. If an
+order is due, the host then waits for one of a few child processes. Each order is stored before it starts, so the limits
+hold across leaders.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +76,10 @@ class Issuer:
     """
 
     def __init__(self, store: Store, metrics: ManagerMetrics, clock: Clock, directory: str) -> None:
-        self._store, self._metrics, self._clock, self._directory = store, metrics, clock, directory
+        self._store = store
+        self._metrics = metrics
+        self._clock = clock
+        self._directory = directory
         self.run_order = run_order
         #: When to visit each host next.
         self._due: dict[str, int] = {}
@@ -89,9 +98,9 @@ class Issuer:
                 while True:
                     self._wake.clear()
                     now_ms = self._clock.unix_ms()
-                    if hosts := list(
-                        islice((host for host, ms in self._due.items() if ms <= now_ms), _HOSTS_PER_WRITE)
-                    ):
+                    due = (host for host, due_ms in self._due.items() if due_ms <= now_ms)
+                    hosts = list(islice(due, _HOSTS_PER_WRITE))
+                    if hosts:
                         await self._visit(hosts)
                     while self._waiting and len(self._running) < defaults.ACME_ORDERS_AT_ONCE:
                         host = min(self._waiting, key=self._urgency)
@@ -124,7 +133,9 @@ class Issuer:
             self._mark_service(service)
 
     def _mark_service(self, service: Service) -> None:
-        self._mark(sorted({each.host for some in (held_routes(service), service.certificates) for each in some}))
+        routed = {route.host for route in held_routes(service)}
+        reported = {status.host for status in service.certificates}
+        self._mark(sorted(routed | reported))
 
     async def _follow(self, watch: Watch) -> None:
         async for event in watch:
@@ -153,15 +164,21 @@ class Issuer:
                 self._mark(hosts, self._clock.unix_ms() + _FAULT_RETRY_MS)
             return
         for host in hosts:
-            if (item := self._store.get(HostCertificate, host)) is None:
-                continue
-            if (wanted := self._wanted(self._store, host, _keys(self._store))) is None:
-                self._mark([host], max(decisions.kept_until_ms(item.acme), now_ms + _FAULT_RETRY_MS))
-                continue
-            if (due_ms := decisions.due_ms(item, wanted, now_ms)) is not None:
-                self._mark([host], due_ms)
-            if host not in self._running and any(_due_work(item, wanted, now_ms)):
-                self._waiting[host] = wanted.owner
+            if (item := self._store.get(HostCertificate, host)) is not None:
+                self._plan_next(item, now_ms)
+
+    def _plan_next(self, item: HostCertificate, now_ms: int) -> None:
+        """Schedules a host's next visit, and puts it in line if the CA must be asked."""
+        host = item.id
+        wanted = self._wanted(self._store, host, _keys(self._store))
+        if wanted is None:
+            self._mark([host], max(decisions.kept_until_ms(item.acme), now_ms + _FAULT_RETRY_MS))
+            return
+        if (due_ms := decisions.due_ms(item, wanted, now_ms)) is not None:
+            self._mark([host], due_ms)
+        needs_ca = _is_order_due(item, wanted, now_ms) or _is_check_due(item, wanted, now_ms)
+        if needs_ca and host not in self._running:
+            self._waiting[host] = wanted.owner
 
     def _wanted(self, reader: StoreReader, host: str, keys: IssuerKeys) -> Wanted | None:
         """Returns None for a host without routes."""
@@ -171,7 +188,8 @@ class Issuer:
         secret = reader.get(Secret, _certificate_id(services, host))
         config = ingress_config(reader)
         directory = config.acme_directory or self._directory
-        if secret is not None or directory == ACME_OFF or is_local_host(host) or is_wildcard(host):
+        can_be_validated = not is_local_host(host) and not is_wildcard(host)  # by an HTTP-01 challenge
+        if secret is not None or directory == ACME_OFF or not can_be_validated:
             return Wanted(secret)
         settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem).digest()
         owner = min(service.team or first_word(name_of(service)) for service in services)
@@ -188,8 +206,12 @@ class Issuer:
             if keys.local_ca_key_pem:
                 _put(transaction, keys)
                 _put(transaction, cluster)
-            found = (transaction.find(Service, **{index: host}) for host in hosts for index in ("host", "certificate"))
-            for service_id in sorted({service.id for services in found for service in services}):
+            service_ids: set[str] = set()
+            for host in hosts:
+                service_ids.update(service.id for service in transaction.find(Service, host=host))
+                # One that has lost its route still shows the certificate.
+                service_ids.update(service.id for service in transaction.find(Service, certificate=host))
+            for service_id in sorted(service_ids):
                 _report(transaction, service_id)
             return transaction.now_unix_ms
 
@@ -198,7 +220,8 @@ class Issuer:
     def _settle(
         self, transaction: Transaction, host: str, keys: IssuerKeys, cluster: Cluster, edit: _Edit | None
     ) -> None:
-        stored, now_ms = transaction.get(HostCertificate, host), transaction.now_unix_ms
+        now_ms = transaction.now_unix_ms
+        stored = transaction.get(HostCertificate, host)
         item = copy_of(stored or HostCertificate(id=host))
         if edit is not None and stored is not None:
             edit(item.acme, keys, now_ms)
@@ -224,17 +247,20 @@ class Issuer:
     def _urgency(self, host: str) -> tuple[int, bool, int]:
         """Owners share the processes. Then renewals go first, and hosts that keep failing last."""
         record = self._record(host)
-        return [*self._running.values()].count(self._waiting[host]), not record.pem, record.failures
+        owners_processes = list(self._running.values()).count(self._waiting[host])
+        return owners_processes, not record.pem, record.failures
 
     async def _work(self, host: str) -> None:
         due_ms = 0
         try:
             now_ms = await self._write([host])  # its route or the settings may have changed while it waited
-            item, wanted = self._store.get(HostCertificate, host), self._wanted(self._store, host, _keys(self._store))
+            item = self._store.get(HostCertificate, host)
+            wanted = self._wanted(self._store, host, _keys(self._store))
             if item is not None and wanted is not None:
-                is_order_due, is_check_due = _due_work(item, wanted, now_ms)
-                if is_order_due or is_check_due:
-                    await (self._order if is_order_due else self._check)(item, wanted)
+                if _is_order_due(item, wanted, now_ms):
+                    await self._order(item, wanted)
+                elif _is_check_due(item, wanted, now_ms):
+                    await self._check(item, wanted)
         except (StoreBusy, ProposalError) as error:
             _log.debug("certificates.save_failed", reason=error)
             await asyncio.sleep(_RETRY_MS / 1000)
@@ -258,11 +284,9 @@ class Issuer:
         await self._write([item.id], note)
 
     async def _order(self, item: HostCertificate, wanted: Wanted) -> None:
-        host, is_new, request = (
-            item.id,
-            not decisions.is_renewal(item.acme, wanted.directory),
-            self._request(item.id, wanted),
-        )
+        host = item.id
+        is_new = not decisions.is_renewal(item.acme, wanted.directory)
+        request = self._request(host, wanted)
         account_key_pem = _keys(self._store).acme_account_key_pem
 
         def begin(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
@@ -276,14 +300,14 @@ class Issuer:
             keys.new_orders.extend(recent)
 
         def finish(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
-            if outcome.error and record.unfinished_unix_ms[-1:] != [started_ms]:
+            if outcome.error and not _is_in_progress(record, started_ms):
                 return  # an earlier write has succeeded after all, and a failure must count only once
             decisions.finish(record, outcome, wanted.directory, now_ms)
             if record.settings != wanted.settings:  # they have changed meanwhile, so the back-off does not apply
                 record.settings = b""
             entry = NewOrder(owner=wanted.owner, started_unix_ms=started_ms)
             if is_new and not outcome.is_opened and entry in keys.new_orders:
-                keys.new_orders.remove(entry)
+                keys.new_orders.remove(entry)  # the CA has not counted it either
             if outcome.is_account_closed and keys.acme_account_key_pem == account_key_pem:
                 keys.acme_account_key_pem = b""  # the next order gets a new account
             if outcome.terms_url and keys.accepted_directory != wanted.directory:
@@ -291,7 +315,7 @@ class Issuer:
                 record.terms_url, record.terms_unix_ms = outcome.terms_url, now_ms
 
         started_ms = await self._write([host], begin)
-        if self._record(host).unfinished_unix_ms[-1:] != [started_ms]:
+        if not _is_in_progress(self._record(host), started_ms):
             return  # concurrent orders have reached the owner's limit
         if nodes := _serving_nodes(self._store):
             wait_ms = defaults.ACME_NODE_WAIT_MS // (1 if is_new else 3)
@@ -311,13 +335,19 @@ class Issuer:
             await asyncio.sleep(_RETRY_MS / 1000)
 
 
-def _due_work(item: HostCertificate, wanted: Wanted, now_ms: int) -> tuple[bool, bool]:
-    """Returns whether to order now, and whether to ask the CA when to renew."""
+def _is_in_progress(record: AcmeRecord, started_ms: int) -> bool:
+    """Returns whether the latest unfinished order is the one that started at this time."""
+    return record.unfinished_unix_ms[-1:] == [started_ms]
+
+
+def _is_order_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
+    return bool(wanted.directory) and item.status.next_attempt_unix_ms <= now_ms
+
+
+def _is_check_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
+    """Returns whether to ask the CA when to renew."""
     record = item.acme
-    return (
-        bool(wanted.directory) and item.status.next_attempt_unix_ms <= now_ms,
-        decisions.is_renewal(record, wanted.directory) and max(record.check_unix_ms, record.hold_unix_ms) <= now_ms,
-    )
+    return decisions.is_renewal(record, wanted.directory) and max(record.check_unix_ms, record.hold_unix_ms) <= now_ms
 
 
 def _certificate_id(services: Sequence[Service], host: str) -> str:
@@ -328,6 +358,7 @@ def _certificate_id(services: Sequence[Service], host: str) -> str:
 
 
 def _routing(service: StoreObject | None) -> object:
+    """Returns what a service's certificates depend on, for comparisons."""
     if not isinstance(service, Service) or not held_routes(service):
         return None
     return (

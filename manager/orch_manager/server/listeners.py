@@ -89,9 +89,9 @@ class Listeners:
         address, identity = self._options.address, self._options.identity
         if address is not None and identity is not None:
             servers.bind_tls(self._main, address, mutual_server_credentials(identity, self._connections.accepted))
-        if self._joining is not None and address is not None and identity is not None:
-            credentials = joining_server_credentials(identity, ConnectionLimiter(address.for_joining.port).accepted)
-            await servers.start_on_tls(self._joining, address.for_joining, credentials)
+            if self._joining is not None:
+                credentials = joining_server_credentials(identity, ConnectionLimiter(address.for_joining.port).accepted)
+                await servers.start_on_tls(self._joining, address.for_joining, credentials)
         # The socket comes last because its appearance signals that the manager is ready.
         await servers.start_on_unix_socket(self._main, self._options.socket, group=servers.SOCKET_GROUP)
         _log.info("manager.listening", socket=self._options.socket, address=address or "")

@@ -167,7 +167,6 @@ class Manager:
             self.store,
             options.state_dir,
             open_engine=open_engine,
-            current_key=lambda: current_key(self.store.all(Cluster)),
             dial=consensus_channels(options.identity) if options.identity is not None else None,
             client_certificate=options.client_certificate,
         )
@@ -307,13 +306,13 @@ class Manager:
                 self._roles,
                 channels=self._channels,
                 replication=partial(engines.replication_service, self.store.engine, self._options.transport),
-                unlock_key=lambda: current_key(self.store.all(Cluster)),
             )
             add_RaftServicer_to_server(handler, server)
             add_MigrationServicer_to_server(self._migration, server)
 
     async def _serve(self, stop: asyncio.Event) -> None:
         listening = self._servers()
+        # The manager stops when one of `tasks` ends, or when one of `others` fails.
         tasks = [
             asyncio.create_task(self._follow_leadership(), name="leadership"),
             asyncio.create_task(self.store.engine.wait_stopped(), name="engine"),

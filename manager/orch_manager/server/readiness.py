@@ -58,7 +58,8 @@ class StateRequired(Interceptor):
 
     async def _refuse(self, requests: AsyncIterator[bytes], context: Any) -> bytes:
         await wait_for_first_request(requests)
-        what, problem = "this manager does not have the cluster's state", self._store.engine.status().problem
+        what = "this manager does not have the cluster's state"
+        problem = self._store.engine.status().problem
         if problem is None:
             raise Unavailable(what, "it is still waiting for it", "use another manager, or see orch node info there")
         raise Unavailable(what, *explain(problem, caller_of(context)))
@@ -87,6 +88,9 @@ class ProblemFile:
         self.report()
         async for _ in engine.leadership():
             while (status := engine.status()).datastore is not None:
-                self.report(*((status.problem.reason, status.problem.advice) if status.problem is not None else ()))
+                if status.problem is None:
+                    self.report()
+                else:
+                    self.report(status.problem.reason, status.problem.advice)
                 await asyncio.sleep(_REPORT_S)
             self.report()

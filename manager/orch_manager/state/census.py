@@ -38,16 +38,18 @@ class Census:
 
     def by_service(self) -> Mapping[str, ServiceCensus]:
         """Returns the census of each service that has tasks, by its ID."""
-        store, (index, was_down, known) = self._store, self._latest
+        store = self._store
+        index, was_down, known = self._latest
         changes = store.changes_since(min(index, store.index))  # another thread may have seen a later state
         nodes_changed = changes is None or any(change.kind is Node for change in changes)
         down = set(down_nodes(store.all(Node))) if nodes_changed else was_down
         if changes is None:
-            changed, known = {task.service_id for task in store.all(Task)}, {}
+            changed = {task.service_id for task in store.all(Task)}
+            known = {}
         else:
             changed = {change.service_id for change in changes}
             changed.update(task.service_id for key in down ^ was_down for task in store.find(Task, node_id=key))
-        known = dict(known)
+        known = dict(known)  # other threads may still read the earlier result
         for service_id in changed:
             known.pop(service_id, None)
             if tasks := store.find(Task, service_id=service_id):

@@ -29,8 +29,9 @@ def has_claims(reader: StoreReader, task: Task) -> bool:
 
 def is_stopped_container(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is a container whose ports and fixed addresses are free for others."""
-    tasks = reader.find(Task, service_id=service.id) if is_standalone(service) else None
-    return tasks is not None and not any(has_claims(reader, task) for task in tasks)
+    if not is_standalone(service):
+        return False
+    return not any(has_claims(reader, task) for task in reader.find(Task, service_id=service.id))
 
 
 def taken_ports(
@@ -44,10 +45,12 @@ def taken_ports(
         wanted: the ports that it asks for.
         replaced: the names of the services that the same request changes or prunes.
     """
-    taken, movable = ClusterPorts(), {host_port_of(port) for port in wanted if port.mode != PUBLISH_MODE_HOST}
+    taken = ClusterPorts()
+    movable = {host_port_of(port) for port in wanted if port.mode != PUBLISH_MODE_HOST}
     for service in reader.all(Service):
         ports = [] if is_stopped_container(reader, service) else held_ports(service)
-        if stack_id and service.stack_id == stack_id and not is_standalone(service) and not service.pending_delete:
+        is_in_stack = stack_id and service.stack_id == stack_id and not is_standalone(service)
+        if is_in_stack and not service.pending_delete:
             free = movable & _ports_given_up(service, replaced)
             ports = [port for port in ports if port.mode == PUBLISH_MODE_HOST or host_port_of(port) not in free]
         taken.add(ports, service.id)
@@ -57,22 +60,25 @@ def taken_ports(
 def _ports_given_up(service: Service, replaced: Collection[str]) -> set[HostPort]:
     kept = set(map(host_port_of, ports_among(service.entrances)))
     declared = set(map(host_port_of, service.spec.endpoint.ports))
-    return kept | declared if service.is_retiring or service.spec.annotations.name in replaced else kept - declared
+    if service.is_retiring or service.spec.annotations.name in replaced:
+        return kept | declared
+    return kept - declared
 
 
 def _take_devices(reader: StoreReader, task: Task) -> str:
     """Gives the task of a container that is being started its devices. Returns why it cannot have them, if so."""
     requests = task.spec.container.device_requests
-    if not requests or task.assigned_devices or not (task_states.should_run(task) and has_claims(reader, task)):
+    if not requests or task.assigned_devices:
+        return ""
+    if not task_states.should_run(task) or not has_claims(reader, task):
         return ""
     if (node := reader.get(Node, task.node_id)) is None:
         return ""  # the scheduler does it
     others = (other for other in reader.find(Task, node_id=node.id) if not task_states.is_terminal(other))
-    found, reason = claim(
-        requests, node.description.devices, (each for other in others for each in other.assigned_devices)
-    )
+    taken = (device for other in others for device in other.assigned_devices)
+    found, reason = claim(requests, node.description.devices, taken)
     task.assigned_devices.extend(found)
-    return reason and f"{reason} on {node.description.hostname}"
+    return f"{reason} on {node.description.hostname}" if reason else ""
 
 
 def update_tasks(transaction: Transaction, container: Service) -> None:

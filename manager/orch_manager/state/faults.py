@@ -79,7 +79,8 @@ class Faults:
     @contextmanager
     def active(self, stage: str) -> Iterator[None]:
         """Records the failures of `attempt` and `tolerate` in the block as those of a stage."""
-        token, self.work = _active.set(self), (stage, None)
+        token = _active.set(self)
+        self.work = (stage, None)
         try:
             yield
         finally:
@@ -97,18 +98,21 @@ class Faults:
 
     def record(self, work: Work, error: Exception) -> _Fault:
         """Marks the object of work that has failed, and schedules a retry."""
-        stage, owner = work[0], self._owner(work[1])
+        stage, item = work
+        owner = self._owner(item)
         key = (type(owner), owner.id)
         fault = self._faults.setdefault(key, _Fault(owner, is_retrying=True))
-        if fault.is_retrying:
+        if fault.is_retrying:  # further failures before the next retry do not lengthen the delay
             # Retries happen at multiples of the delay, so that many faults share one rebuild of the loops' caches.
             delay_s = min(defaults.FAULT_RETRY_MS << fault.failures, defaults.FAULT_RETRY_MAX_MS) / 1000
             fault.due_s = (self._clock.monotonic_s() // delay_s + 1) * delay_s
-            fault.owner, fault.is_retrying, fault.failures = owner, False, fault.failures + 1
+            fault.owner = owner
+            fault.is_retrying = False
+            fault.failures += 1
             message = " ".join(str(error)[:_MESSAGE_CHARACTERS].encode(errors="replace").decode().split())
             fault.reason = f"the {stage} failed: {type(error).__name__}: {message}"
             self._unwritten.add(key)
-            _log.exception("object.faulted", error, kind=label(key[0]), id=owner.id, stage=stage)
+            _log.exception("object.faulted", error, kind=label(type(owner)), id=owner.id, stage=stage)
             self.on_failure(stage)
         return fault
 
@@ -144,10 +148,16 @@ class Faults:
         """
         has_retries = False
         for key, fault in list(self._faults.items()):
-            current, is_due = self._store.get(*key), fault.due_s <= self._clock.monotonic_s()
-            if current is not None and _was_updated(fault.owner, current):
-                fault.failures, fault.is_retrying, is_due = 0, False, True
-            if (current is None and key[0] is not Cluster) or (fault.is_retrying and is_due and is_idle):
+            kind, object_id = key
+            current = self._store.get(kind, object_id)
+            is_due = fault.due_s <= self._clock.monotonic_s()
+            if current is not None and _was_updated(fault.owner, current):  # that may have removed the cause
+                fault.failures = 0
+                fault.is_retrying = False
+                is_due = True
+            is_gone = current is None and kind is not Cluster  # a stage can fail before the cluster is created
+            has_recovered = fault.is_retrying and is_due and is_idle
+            if is_gone or has_recovered:
                 self._skipped -= self._faults.pop(key).skipped
                 self._unwritten.add(key)
                 continue
@@ -162,7 +172,8 @@ class Faults:
     def _begin_retry(self, fault: _Fault) -> None:
         self._skipped -= fault.skipped
         fault.skipped.clear()
-        fault.is_retrying, fault.due_s = True, self._clock.monotonic_s() + defaults.FAULT_RETRY_MS / 1000
+        fault.is_retrying = True
+        fault.due_s = self._clock.monotonic_s() + defaults.FAULT_RETRY_MS / 1000
 
     def take_unwritten(self) -> list[tuple[Kind, str]]:
         """Returns the objects that need `write_mark`."""
@@ -179,12 +190,13 @@ class Faults:
         fault = self._faults.get(key)
         if item is None or (fault is not None and _was_updated(fault.owner, item)):
             return
+        reason = fault.reason if fault is not None else ""
         if fault is not None and isinstance(item, Service) and item.pending_delete:
             # Nodes stop the tasks that are no longer assigned to them.
             for task in transaction.find(Task, service_id=item.id):
                 transaction.delete(Task, task.id)
             transaction.delete(Service, item.id)
-        elif item.fault != (reason := fault.reason if fault is not None else ""):
+        elif item.fault != reason:
             edited: Any = transaction.edit(*key)
             edited.fault = reason
             transaction.update(edited)
@@ -199,7 +211,8 @@ def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: 
     if faults is None:
         return work(*arguments)
     outer = faults.work
-    own = faults.work = (outer[0], item)
+    stage, _ = outer
+    own = faults.work = (stage, item)
     try:
         return None if faults.is_skipped(own) else work(*arguments)
     except Exception as error:
@@ -212,7 +225,10 @@ def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: 
 def tolerate(item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
     """Returns the result of work that only reads `item`, or None if it fails."""
     faults = _active.get()
-    return work(*arguments) if faults is None else faults.tolerate(faults.work[0], item, work, *arguments)
+    if faults is None:
+        return work(*arguments)
+    stage, _ = faults.work
+    return faults.tolerate(stage, item, work, *arguments)
 
 
 def replay(observe: Callable[..., None], items: Iterable[StoreObject]) -> None:
@@ -232,7 +248,7 @@ def _key(work: Work) -> tuple[object, ...]:
     if isinstance(item, Task):
         # A repeated step gives new tasks other IDs. Tasks of other versions go ahead, so that an update can succeed.
         return stage, item.service_id, item.spec_version
-    return stage, item and item.id
+    return stage, item.id if item else None
 
 
 def _was_updated(old: StoreObject, new: StoreObject) -> bool:

@@ -47,12 +47,13 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
 
 def is_trusted(node: Node, reference: str) -> bool:
     """Returns whether a node may say which image has a name."""
-    return node.role == NodeRole.NODE_ROLE_MANAGER or any(
-        ImageScope(stated_name(entry[:-1])).refusal(reference) is None
-        if entry.endswith(_ANY)
-        else entry == repository_of(reference)
-        for entry in node.image_sources
-    )
+    return node.role == NodeRole.NODE_ROLE_MANAGER or any(_covers(entry, reference) for entry in node.image_sources)
+
+
+def _covers(entry: str, reference: str) -> bool:
+    if entry.endswith(_ANY):
+        return ImageScope(stated_name(entry.removesuffix(_ANY))).refusal(reference) is None
+    return entry == repository_of(reference)
 
 
 def may_be_source(node: Node) -> bool:

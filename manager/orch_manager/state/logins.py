@@ -64,7 +64,8 @@ def add_credentials(reader: StoreReader, call: ImagePullCall | ImagePushCall | I
 def write_logins(transaction: Transaction, owner_id: str, logins: Iterable[RegistryLogin]) -> None:
     """Stores logins in place of those that the owner has for the same registries."""
     for login in logins:
-        object_id, credentials = login_id(owner_id, login.registry), login.SerializeToString(deterministic=True)
+        object_id = login_id(owner_id, login.registry)
+        credentials = login.SerializeToString(deterministic=True)
         stored = transaction.get(Login, object_id)
         if stored is None:
             transaction.create(Login(id=object_id, owner_id=owner_id, registry=login.registry, credentials=credentials))

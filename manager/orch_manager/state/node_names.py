@@ -42,7 +42,8 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
                 f"{advice}or {other_name}",
                 denial=Denial.HOST_NAME,
             )
-        if name != node_id and len(name) >= ID_PREFIX_LENGTH and other.id.startswith(folded):
+        looks_like_id = len(name) >= ID_PREFIX_LENGTH and other.id.startswith(folded)
+        if looks_like_id and name != node_id:
             raise PermissionDenied(
                 what,
                 f"host name {name} can be mistaken for the id of another node",

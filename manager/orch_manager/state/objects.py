@@ -58,21 +58,15 @@ def used_ids(spec: ServiceSpec) -> set[str]:
 def missing_references(reader: StoreReader, service: ServiceSpec) -> list[str]:
     """Returns a service's references to objects that no longer exist, such as "secret shop_key"."""
     spec = service.task
-    return [
-        *{
-            f"secret {route.certificate}"
-            for route in service.endpoint.routes
-            if route.certificate_id and not reader.get(Secret, route.certificate_id)
-        },
-        *(
-            f"secret {secret.secret_name}"
-            for secret in secret_references(spec.container)
-            if not reader.get(Secret, secret.secret_id)
-        ),
-        *(
-            f"config {config.config_name}"
-            for config in spec.container.configs
-            if not reader.get(Config, config.config_id)
-        ),
-        *(f"network {network.target}" for network in spec.networks if not reader.get(Network, network.target)),
-    ]
+    certificates = {
+        route.certificate
+        for route in service.endpoint.routes
+        if route.certificate_id and not reader.get(Secret, route.certificate_id)
+    }
+    secrets = (each for each in secret_references(spec.container) if not reader.get(Secret, each.secret_id))
+    configs = (each for each in spec.container.configs if not reader.get(Config, each.config_id))
+    missing = [f"secret {name}" for name in certificates]
+    missing += [f"secret {each.secret_name}" for each in secrets]
+    missing += [f"config {each.config_name}" for each in configs]
+    missing += [f"network {each.target}" for each in spec.networks if not reader.get(Network, each.target)]
+    return missing

@@ -71,14 +71,16 @@ def _is_weak(certificate: x509.Certificate) -> bool:
 
 def _is_consistent(key: rsa.RSAPrivateKey) -> bool:
     """Checks what is cheap to check. The private numbers decide how long a handshake blocks the proxy."""
-    it, size = key.private_numbers(), key.key_size
-    return (
-        all(1 < factor.bit_length() <= size // 2 + 64 for factor in (it.p, it.q))
-        and it.p * it.q == it.public_numbers.n > it.d
-        and (it.dmp1, it.dmq1, it.iqmp * it.q % it.p) == (it.d % (it.p - 1), it.d % (it.q - 1), 1)
-        and it.iqmp < it.p
-        and it.public_numbers.e.bit_length() <= 64
-    )
+    private = key.private_numbers()
+    public = private.public_numbers
+    p, q, d = private.p, private.q, private.d  # as in RFC 8017, section 3.2
+    if not all(1 < factor.bit_length() <= key.key_size // 2 + 64 for factor in (p, q)):
+        return False
+    if p * q != public.n or d >= public.n:
+        return False
+    has_valid_exponents = private.dmp1 == d % (p - 1) and private.dmq1 == d % (q - 1)
+    has_valid_coefficient = private.iqmp < p and private.iqmp * q % p == 1
+    return has_valid_exponents and has_valid_coefficient and public.e.bit_length() <= 64
 
 
 def _names(certificate: x509.Certificate) -> list[str]:

@@ -31,10 +31,12 @@ def pod_services(reader: StoreReader, service: Service) -> list[Service]:
     The service stands in for the stored one of its name, so it may have a spec that is yet to be written.
     """
     chain = {service.spec.annotations.name: service}
-    while (partner := partner_service(reader, service.spec)) and partner.spec.annotations.name not in chain:
-        chain[partner.spec.annotations.name] = service = partner
+    partner = partner_service(reader, service.spec)
+    while partner is not None and partner.spec.annotations.name not in chain:
+        chain[partner.spec.annotations.name] = partner
+        partner = partner_service(reader, partner.spec)
     members = [*reversed(chain.values())]
-    for member in members:
+    for member in members:  # the list grows, so sharers of sharers are found too
         members += [item for item in sharers(reader, member.spec) if item.spec.annotations.name not in chain]
     return members
 
@@ -42,9 +44,12 @@ def pod_services(reader: StoreReader, service: Service) -> list[Service]:
 def running_members(reader: StoreReader, owner: Service) -> list[Service]:
     """Works like `pod_services`, but a retiring owner also keeps the sharers that its successor has taken over."""
     members = pod_services(reader, owner)
-    stack = reader.find(Service, stack_id=owner.stack_id) if any(each.is_retiring for each in members) else ()
+    if not any(each.is_retiring for each in members):
+        return members
+    stack = reader.find(Service, stack_id=owner.stack_id)
     for member in members:
-        known, name = {each.id for each in members}, member.spec.annotations.name
+        name = member.spec.annotations.name
+        known = {each.id for each in members}
         members += [each for each in stack if partner_of(each.previous.spec.task) == name and each.id not in known]
     return members
 
@@ -53,15 +58,19 @@ def owner_task(reader: StoreReader, task: Task) -> Task:
     """Returns the task that has the network namespace and the addresses which a task uses."""
     seen = {task.id}
     while task.partner_task_id not in seen and (partner := reader.get(Task, task.partner_task_id)):
-        seen.add((task := partner).id)
+        seen.add(partner.id)
+        task = partner
     return task
 
 
 def pod_tasks(reader: StoreReader, task: Task) -> list[Task]:
     """Returns the owner's task, and after it the unfinished tasks that share its network namespace."""
     owner = owner_task(reader, task)
-    members, service = {owner.id: owner}, reader.get(Service, owner.service_id)
-    for sharer in running_members(reader, service)[1:] if service else ():
+    service = reader.get(Service, owner.service_id)
+    if service is None:
+        return [owner]
+    members = {owner.id: owner}
+    for sharer in running_members(reader, service)[1:]:
         for other in reader.find(Task, slot=(sharer.id, slot_of(owner))):
             if other.partner_task_id in members and not task_states.is_terminal(other):
                 members[other.id] = other

@@ -182,6 +182,7 @@ def _selectors(reader: StoreReader, key: str, item: StoreObject) -> set[str]:  #
         return _prefixes(item.id)
     if key == "stack":
         stack_id = item.id if isinstance(item, Stack) else getattr(item, "stack_id", "")
+        # A name that is another stack's ID means that stack.
         return {name for name in _stack_names(reader, item) if name == stack_id or reader.get(Stack, name) is None}
     if key == "service":
         return _service_names(reader, item) if isinstance(item, Service | Task) else set()
@@ -202,7 +203,10 @@ def _selectors(reader: StoreReader, key: str, item: StoreObject) -> set[str]:  #
 
 def _service_names(reader: StoreReader, item: Service | Task) -> set[str]:
     service_id, name = (item.id, name_of(item)) if isinstance(item, Service) else (item.service_id, item.service_name)
-    return _prefixes(service_id).union([name] if reader.get(Service, name) is None else ())
+    names = _prefixes(service_id)
+    if reader.get(Service, name) is None:  # a name that is another service's ID means that service
+        names.add(name)
+    return names
 
 
 def _node_names(reader: StoreReader, task: Task) -> set[str]:
@@ -246,9 +250,12 @@ def _values_by_key(filters: Iterable[Filter]) -> dict[str, set[str]]:
 def candidates(reader: StoreReader, kind: Kind, filters: Iterable[Filter]) -> list[Any]:
     """Returns the objects to try the `predicate` on. Where an index serves a filter, they are few more than match."""
     desired = _values_by_key(filters)
-    for key in ("id", "service") if kind is Service else ("id",):
-        if key in desired and all(found := [reader.get(kind, value) for value in desired[key]]):
-            return found
+    id_filters = ("id", "service") if kind is Service else ("id",)
+    for key in id_filters:
+        if key in desired:
+            found = [reader.get(kind, value) for value in desired[key]]
+            if all(found):  # any other value may be a name or the start of an ID
+                return found
     if kind is Service and desired.keys().isdisjoint(_CONTAINER_FILTERS):
         return services(reader)
     return _task_candidates(reader, desired) if kind is Task else reader.all(kind)

@@ -46,7 +46,8 @@ def ingress_nodes(reader: StoreReader) -> list[Node]:
 
 def is_ingress(reader: StoreReader, node_id: str) -> bool:
     """Returns whether a node is an ingress node."""
-    return (node := reader.get(Node, node_id)) is not None and is_ingress_node(node, ingress_config(reader))
+    node = reader.get(Node, node_id)
+    return node is not None and is_ingress_node(node, ingress_config(reader))
 
 
 def route_owner(reader: StoreReader, service: Service) -> Owner:
@@ -99,15 +100,20 @@ class Claims:
     def rival(self, claim: Claim) -> Claim | None:
         """Returns what rules out a claim: another owner's claim to an overlapping host, or the same route."""
         host = claim.route.host
-        others = (
-            self._below.get(host, {}).values() if is_wildcard(host) else map(self.holder, (host, wildcard_of(host)))
-        )
-        foreign = (other for other in others if other and other.owner != claim.owner)
-        return next(foreign, self.hosts.get(host, {}).get(claim.route.path))
+        overlapping: Collection[Claim | None]
+        if is_wildcard(host):
+            overlapping = self._below.get(host, {}).values()
+        else:
+            overlapping = (self.holder(host), self.holder(wildcard_of(host)))
+        for other in overlapping:
+            if other is not None and other.owner != claim.owner:
+                return other
+        return self.hosts.get(host, {}).get(claim.route.path)
 
     def match(self, host: str, path: str) -> Route | None:
         """Returns the route that serves a request."""
-        for paths in (self.hosts.get(name, {}) for name in (host, wildcard_of(host))):
+        for name in (host, wildcard_of(host)):
+            paths = self.hosts.get(name, {})
             prefix = path
             while prefix and prefix not in paths:
                 prefix = prefix.rpartition("/")[0]
@@ -125,7 +131,8 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
     routes, name = restored.endpoint.routes, restored.annotations.name
     if not routes or routes == service.spec.endpoint.routes:
         return []
-    others, owner = Claims(reader, {name}), route_owner(reader, service)
+    others = Claims(reader, {name})
+    owner = route_owner(reader, service)
     present = (*service.spec.endpoint.routes, *(claim.route for claim in others.certificates.values()))
     certified = {route.host: route for route in present if route.certificate_id}
     lost: list[str] = []

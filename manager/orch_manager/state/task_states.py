@@ -143,7 +143,7 @@ def limits_error(task: Task) -> str:
 
 
 def newest(tasks: Iterable[Task]) -> Task | None:
-    """Returns the most recently created task."""
+    """Returns the most recently created task. One that is not stored yet has no time, and counts as the newest."""
     return max(
         tasks,
         key=lambda task: (task.meta.created_at_unix_ms or 1 << 62, task.meta.version_index, task.id),
@@ -159,8 +159,9 @@ def last_placed(tasks: Iterable[Task]) -> Task | None:
 def pin_to_files(task: Task, earlier: Iterable[Task]) -> None:
     """Constrains a run of a standalone container to the node that has its files, if there is one."""
     constraints = task.spec.placement.constraints
-    if (placed := last_placed(earlier)) and (constraint := node_pin(placed.node_id)) not in constraints:
-        constraints.append(constraint)
+    placed = last_placed(earlier)
+    if placed is not None and node_pin(placed.node_id) not in constraints:
+        constraints.append(node_pin(placed.node_id))
 
 
 def task_spec(service: Service) -> TaskSpec:

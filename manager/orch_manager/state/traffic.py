@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_manager.clock import Clock
 from orch_manager.state.answers import AnswerHistory
@@ -28,6 +28,12 @@ _REPORTS_KEPT: Final = 32
 _Route = tuple[str, str]
 
 
+class _Received(NamedTuple):
+    #: On the monotonic clock.
+    at_s: float
+    report: TrafficReport
+
+
 class TrafficTable:
     """The requests of each route. It keeps nothing about routes that do not exist, whatever a node reports.
 
@@ -39,8 +45,8 @@ class TrafficTable:
         self._clock = clock
         #: By service ID. Only `requests` and `errors` are set.
         self._totals: dict[str, dict[_Route, RouteTraffic]] = {}
-        #: Each node's recent reports, oldest first, with the monotonic time at which they arrived.
-        self._reports: dict[str, list[tuple[float, TrafficReport]]] = {}
+        #: Each node's recent reports, oldest first.
+        self._reports: dict[str, list[_Received]] = {}
         self._last_request_s: dict[str, float] = {}
         #: When reports may last have been lost.
         self._gap_s = -math.inf
@@ -78,8 +84,9 @@ class TrafficTable:
             # Copying frees the memory of deleted versions.
             totals = {route: deepcopy(totals[route]) for route in totals.keys() & _routes_of(new)}
             self._totals[service_id] = totals
-            for total in totals.values() if isinstance(old, Service) and old.spec_version < new.spec_version else ():
-                total.versions.pop(new.spec_version, None)
+            if isinstance(old, Service) and old.spec_version < new.spec_version:
+                for total in totals.values():
+                    total.versions.pop(new.spec_version, None)
 
     def record_heartbeat(self, node_id: str, heartbeat: Heartbeat) -> None:
         """Adds the reports that a heartbeat carries."""
@@ -96,17 +103,23 @@ class TrafficTable:
         counts = [each for each in report.counts if (each.host, each.path) in routes_of(each.service_id)]
         self.record_requests(node_id, {each.service_id for each in counts})
         for each in counts:
-            route = self._totals.setdefault(each.service_id, {}).setdefault((each.host, each.path), RouteTraffic())
-            if each.spec_version and each.spec_version not in route.versions and len(route.versions) >= _VERSIONS_KEPT:
-                del route.versions[min(route.versions)]
-                route = self._totals[each.service_id][each.host, each.path] = deepcopy(route)  # frees its memory
-            traffic = route.versions[each.spec_version] if each.spec_version else route.total
-            traffic.requests = min(traffic.requests + each.requests, MAX_INT64)
-            traffic.errors = min(traffic.errors + each.errors, MAX_INT64)
+            self._add_to_totals(each)
         now_s = self._clock.monotonic_s()
         self._record_answers(counts, now_s)
-        recent = [item for item in self._reports.get(node_id, ()) if item[0] > now_s - _WINDOW_S][-_REPORTS_KEPT:]
-        self._reports[node_id] = [*recent, (now_s, TrafficReport(period_ms=report.period_ms, counts=counts))]
+        recent = [item for item in self._reports.get(node_id, ()) if item.at_s > now_s - _WINDOW_S]
+        latest = _Received(now_s, TrafficReport(period_ms=report.period_ms, counts=counts))
+        self._reports[node_id] = [*recent[-_REPORTS_KEPT:], latest]
+
+    def _add_to_totals(self, counts: RouteCounts) -> None:
+        totals = self._totals.setdefault(counts.service_id, {})
+        route = totals.setdefault((counts.host, counts.path), RouteTraffic())
+        is_new_version = counts.spec_version and counts.spec_version not in route.versions
+        if is_new_version and len(route.versions) >= _VERSIONS_KEPT:
+            del route.versions[min(route.versions)]
+            route = totals[counts.host, counts.path] = deepcopy(route)  # frees its memory
+        traffic = route.versions[counts.spec_version] if counts.spec_version else route.total
+        traffic.requests = min(traffic.requests + counts.requests, MAX_INT64)
+        traffic.errors = min(traffic.errors + counts.errors, MAX_INT64)
 
     def _record_answers(self, counts: Iterable[RouteCounts], now_s: float) -> None:
         """Replaces a service's histories at once, so that no reader sees a shared fault in one version only."""
@@ -135,12 +148,14 @@ class TrafficTable:
 
     def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
         """Notes that an ingress node has requests for these services, which wakes the idle ones."""
-        for service_id in service_ids if is_ingress(self._reader, node_id) else ():
-            if (service := self._reader.get(Service, service_id)) is not None and service.spec.idle_after_ms:
-                self._last_request_s[service_id] = self._clock.monotonic_s()
-                # Even if it is awake: the write that makes it idle may be on its way.
-                self.requested.add(service_id)
-                self.has_news = True
+        if is_ingress(self._reader, node_id):
+            for service_id in service_ids:
+                service = self._reader.get(Service, service_id)
+                if service is not None and service.spec.idle_after_ms:
+                    self._last_request_s[service_id] = self._clock.monotonic_s()
+                    # Even if it is awake: the write that makes it idle may be on its way.
+                    self.requested.add(service_id)
+                    self.has_news = True
         if self.has_news:
             self.on_news()
 
@@ -151,7 +166,7 @@ class TrafficTable:
     def reported_until_s(self, nodes: Iterable[Node]) -> float:
         """Returns the monotonic time up to which all these nodes have reported."""
         reports = (self._reports.get(node.id) for node in nodes)
-        return min((each[-1][0] if each else -math.inf for each in reports), default=-math.inf)
+        return min((each[-1].at_s if each else -math.inf for each in reports), default=-math.inf)
 
     def routes(self, services: Iterable[Service]) -> list[RouteTraffic]:
         """Returns the figures of the services' routes, by host and path."""
@@ -162,16 +177,23 @@ class TrafficTable:
                 route.MergeFrom(self._totals.get(service.id, {}).get((host, path), RouteTraffic()))
                 found[host, path, service.id] = route
         for reports in list(self._reports.values()):
-            span_s = max(1.0, sum(report.period_ms for _, report in reports) / 1000)
-            for position, (_, report) in enumerate(reports, 1):
-                for each in report.counts:
-                    known = found.get((each.host, each.path, each.service_id))
-                    if known is not None and (not each.spec_version or each.spec_version in known.versions):
-                        traffic = known.versions[each.spec_version] if each.spec_version else known.total
-                        traffic.requests_per_second += each.requests / span_s
-                        traffic.errors_per_second += each.errors / span_s
-                        traffic.in_flight += each.in_flight if position == len(reports) else 0
+            _add_rates(found, [each.report for each in reports])
         return [found[key] for key in sorted(found)]
+
+
+def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: list[TrafficReport]) -> None:
+    """Adds one node's reports to the routes, which are given by host, path and service ID."""
+    span_s = max(1.0, sum(report.period_ms for report in reports) / 1000)
+    for report in reports:
+        for each in report.counts:
+            route = routes.get((each.host, each.path, each.service_id))
+            if route is None or (each.spec_version and each.spec_version not in route.versions):
+                continue
+            traffic = route.versions[each.spec_version] if each.spec_version else route.total
+            traffic.requests_per_second += each.requests / span_s
+            traffic.errors_per_second += each.errors / span_s
+            if report is reports[-1]:  # this is a level, so only the latest counts
+                traffic.in_flight += each.in_flight
 
 
 def _routes_of(service: Service | None) -> set[_Route]:

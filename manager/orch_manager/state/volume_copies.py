@@ -1,5 +1,8 @@
 """The record of which nodes hold a copy of each named local volume, and of the replicas that each copy belongs to.
 
+A local volume is a directory on one node. A task that starts elsewhere gets an empty one, and after a move or an import
+several nodes have different data under one name. The record tells which copy is current, and which must not be deleted.
+
 Every change is a function of a transaction, so a copy changes in the same write as the event that causes it.
 docs/reference/volumes.md has the rules.
 """
@@ -217,7 +220,9 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
     for task in tasks:
         for volume in local_volumes(task):
             key = _copy_id(volume, task.node_id)
-            copy = edits[key] = edits.get(key) or _editable(transaction, volume, task.node_id)
+            if key not in edits:
+                edits[key] = _editable(transaction, volume, task.node_id)
+            copy = edits[key]
             # A node that was unreachable can report a start long after the task was replaced.
             if copy.state in OUT_OF_USE:
                 continue
@@ -233,24 +238,28 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
 def _add_replica(transaction: Transaction, copy: VolumeCopy, task: Task, edits: dict[str, VolumeCopy]) -> None:
     """Gives a copy to a task's replica, and takes the replica's earlier copy from it."""
     name = task.service_name
-    for stored in transaction.find(VolumeCopy, volume=copy.volume, service_name=name) if task.slot else ():
-        if task.slot not in _slots(stored, name):
-            continue
-        if not task_states.should_run(task):
-            return
-        earlier = edits.setdefault(stored.id, copy_of(stored))
-        if earlier.state == LEFT_BEHIND:
-            earlier.ClearField("replicas")  # it is now out of date for every service that shared it
-        for entry in list(earlier.replicas):
-            if entry.service_name == name and task.slot in entry.slots:
-                entry.slots.remove(task.slot)
-            if not entry.slots:
-                earlier.replicas.remove(entry)
+    if task.slot:  # the replicas of a global service all have slot 0, and each keeps its own copy
+        for stored in transaction.find(VolumeCopy, volume=copy.volume, service_name=name):
+            if task.slot not in _slots(stored, name):
+                continue
+            if not task_states.should_run(task):
+                return  # the late report of a replaced task must not take the slot from another copy
+            _remove_replica(edits.setdefault(stored.id, copy_of(stored)), task)
     if not _slots(copy, name):
         for entry in list(copy.replicas):
             if not transaction.find(Service, name=entry.service_name):
                 copy.replicas.remove(entry)  # the new service takes over from the removed one
     _add_slots(copy, name, [task.slot])
+
+
+def _remove_replica(copy: VolumeCopy, task: Task) -> None:
+    if copy.state == LEFT_BEHIND:
+        copy.ClearField("replicas")  # it is now out of date for every service that shared it
+    for entry in list(copy.replicas):
+        if entry.service_name == task.service_name and task.slot in entry.slots:
+            entry.slots.remove(task.slot)
+        if not entry.slots:
+            copy.replicas.remove(entry)
 
 
 def record_created(transaction: Transaction, volume: str, node_id: str, *, holds_data: bool) -> None:
@@ -260,10 +269,12 @@ def record_created(transaction: Transaction, volume: str, node_id: str, *, holds
     """
     copy = _editable(transaction, volume, node_id)
     state = known_state(copy)
-    if holds_data and state != CURRENT and not (state in REPLACED and has_usable_copy(transaction, volume)):
+    has_successor = state in REPLACED and has_usable_copy(transaction, volume)
+    if holds_data and state != CURRENT and not has_successor:
         if state in REPLACED:
             copy.generation = max(copy.generation + 1, copy.superseded_below)
-        copy.state, copy.is_shared = CURRENT, not copy.replicas
+        copy.state = CURRENT
+        copy.is_shared = not copy.replicas
     _save(transaction, copy)
 
 
@@ -275,12 +286,14 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
         return
     successors = _successors(transaction, found.name)
     if found.superseded_below:
-        copy.state, copy.generation = diverged_state(cluster_of(transaction)), found.superseded_below - 1
+        copy.state = diverged_state(cluster_of(transaction))
+        copy.generation = found.superseded_below - 1
     elif found.is_kept and any(other.generation for other in successors):
         # An import or a move has replaced it, and its host was removed before it could learn that.
         copy.state = diverged_state(cluster_of(transaction))
     elif not found.is_empty:
-        copy.state, copy.is_shared = LEFT_BEHIND if successors else CURRENT, True
+        copy.state = LEFT_BEHIND if successors else CURRENT
+        copy.is_shared = True
     _save(transaction, copy)
 
 
@@ -372,7 +385,8 @@ def record_restored(
         is_contained: the new copy has all their data, so they are superseded. Otherwise they have diverged.
     """
     new = _editable(transaction, volume, node_id)
-    replaced = [copy_of(old) for other in replaces if other != node_id and (old := copy_on(transaction, volume, other))]
+    stored = (copy_on(transaction, volume, other) for other in replaces if other != node_id)
+    replaced = [copy_of(old) for old in stored if old is not None]
     if new.state != CURRENT:
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT

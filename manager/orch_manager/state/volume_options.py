@@ -46,7 +46,9 @@ def hide_passwords(item: Message) -> None:
     """Replaces the passwords in all driver options of an object, a spec or a mount, in place."""
     for options in _driver_options(item):
         redact(options)
-    for version in (item.current, *item.history) if isinstance(item, Stack) else ():
+    if not isinstance(item, Stack):
+        return
+    for version in (item.current, *item.history):
         is_in_specs = any(REDACTED in value for options in _driver_options(version) for value in options.values())
         if is_in_specs or ("driver_opts" in version.source and _WRITTEN_PASSWORD.search(version.source)):
             version.source = "# hidden: the file may contain a volume's password"

@@ -128,7 +128,8 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
         NotFound: there is no such team.
         FailedPrecondition: it has members, or it has services and `force` is not set.
     """
-    name, what = request.name, f"cannot remove team {request.name}"
+    name = request.name
+    what = f"cannot remove team {name}"
     if name not in all_teams(transaction):
         raise NotFound(what, "there is no such team", "see orch team ls")
     if members := _members(transaction, name):
@@ -189,7 +190,8 @@ def _reliances(reader: StoreReader, team: str) -> Iterator[str]:
 def _check_quota(reader: StoreReader, team: Team, old: Team, what: str, *, adopt: bool) -> None:
     if adopt or _quota(team) != _quota(old):
         check_new_quota(reader, team, what)
-    if adopt or not old.HasField("memory_bytes") or team.memory_bytes < old.memory_bytes:
+    may_be_lower = not old.HasField("memory_bytes") or team.memory_bytes < old.memory_bytes
+    if adopt or may_be_lower:
         check_quota_during_updates(reader, team, what)
 
 
@@ -306,11 +308,13 @@ def _problems(reader: StoreReader) -> set[str]:
     A spec may still name what its team has removed, such as a container's volume. That must not block other changes.
     """
     owned = (member for item in top_level_objects(reader) if item.team for member in with_members(reader, item))
-    return {
-        describe_excesses(describe_object(item), excesses)
-        for item in owned
-        if not isinstance(item, Stack) and (excesses := stored_excesses(reader, item))
-    }
+    problems = set()
+    for item in owned:
+        if isinstance(item, Stack):
+            continue
+        if excesses := stored_excesses(reader, item):
+            problems.add(describe_excesses(describe_object(item), excesses))
+    return problems
 
 
 def _how_to_fit(reader: StoreReader, team: Team, old: Team) -> str:

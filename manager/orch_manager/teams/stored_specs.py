@@ -116,7 +116,9 @@ def fit_service(transaction: Transaction, service: Service) -> list[str]:
 
     An automatic rollback then needs no check. A rollback of a stack is admitted like any deploy.
     """
-    edited, team, warnings = copy_of(service), team_of(transaction, service.team), []
+    edited = copy_of(service)
+    team = team_of(transaction, service.team)
+    warnings = []
     set_team_constraints(edited.spec.task, team)
     if service.HasField("previous"):
         set_team_constraints(edited.previous.spec.task, team)

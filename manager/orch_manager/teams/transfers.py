@@ -60,11 +60,20 @@ def set_owner(transaction: Transaction, item: Named, owner: str) -> None:
             transaction.update(edited)
 
 
+def _possible_templates(reader: StoreReader, service: Service) -> list[TaskSpec]:
+    """Returns the specs of a service's present and future tasks, and the one that a rollback would bring back."""
+    return [*active_templates(reader, service), service.previous.spec.task]
+
+
+def _services_in(reader: StoreReader, items: Iterable[Named]) -> list[Service]:
+    return [member for item in items for member in with_members(reader, item) if isinstance(member, Service)]
+
+
 def guest_names(reader: StoreReader, services: Iterable[Service]) -> dict[str, set[str]]:
     """Returns the entries of `Network.formerly_shared_with` that keep services guests without a team, by network ID."""
     guests: dict[str, set[str]] = {}
     for service in services:
-        for task in (*active_templates(reader, service), service.previous.spec.task):
+        for task in _possible_templates(reader, service):
             for network in filter(None, (reader.get(Network, each.target) for each in task.networks)):
                 if is_guest(reader, service, network):
                     guests.setdefault(network.id, set()).add(name_of(reader.get(Stack, service.stack_id) or service))
@@ -80,12 +89,11 @@ def has_owners_socket(reader: StoreReader, service: Service) -> bool:
 def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named]) -> list[Named]:
     """Returns those of some objects that are secrets, configs or volumes of certain stacks and services."""
     ids, volumes = set[str](), set[str]()
-    for member in (member for item in users for member in with_members(reader, item)):
-        if isinstance(member, Service):
-            ids |= used_ids(member.spec) | used_ids(member.previous.spec)
-            for task in (*active_templates(reader, member), member.previous.spec.task):
-                ids |= referenced_ids(task)
-            volumes |= volume_patterns(reader, member)
+    for service in _services_in(reader, users):
+        ids |= used_ids(service.spec) | used_ids(service.previous.spec)
+        for task in _possible_templates(reader, service):
+            ids |= referenced_ids(task)
+        volumes |= volume_patterns(reader, service)
     return [
         item
         for item in among
@@ -108,6 +116,7 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Seque
     own |= _mounted_volumes(reader, given)
     for item in kept:
         start = f"{name_of(item)}_"
+        # A stack keeps the names of its future members too, unless that would take one from the team.
         if isinstance(item, Stack) and not any(name.startswith(start) for name in own):
             names.add(f"{start}*")
             images.add(f"{start}*")
@@ -115,7 +124,7 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Seque
             names.add(name_of(member))
             if isinstance(member, Service):
                 names |= volume_patterns(reader, member)
-                for task in (*active_templates(reader, member), member.previous.spec.task):
+                for task in _possible_templates(reader, member):
                     images.update(repository_of(source.image) for source in all_images(task.container))
     team.reserved_names[:] = _fewest_entries(team, names)
     team.reserved_images[:] = _fewest_entries(team, images)
@@ -134,7 +143,7 @@ def free_reserved_names(reader: StoreReader, team: Team, given: Sequence[Named])
 def volume_patterns(reader: StoreReader, service: Service) -> set[str]:
     """Returns the names of a service's volumes. One with a placeholder for a task or a node ends there, with "*"."""
     patterns = set()
-    for spec in (*active_templates(reader, service), service.previous.spec.task):
+    for spec in _possible_templates(reader, service):
         for source in _volume_sources(spec):
             named = _SERVICE_NAME.sub(name_of(service), source)
             patterns.add(re.sub(r"(?s)\{\{.*", "*", named))
@@ -147,8 +156,7 @@ def volume_patterns(reader: StoreReader, service: Service) -> set[str]:
 
 
 def _mounted_volumes(reader: StoreReader, items: Iterable[Named]) -> set[str]:
-    services = (member for item in items for member in with_members(reader, item) if isinstance(member, Service))
-    return {pattern for service in services for pattern in volume_patterns(reader, service)}
+    return {pattern for service in _services_in(reader, items) for pattern in volume_patterns(reader, service)}
 
 
 def _volume_sources(task: TaskSpec) -> list[str]:

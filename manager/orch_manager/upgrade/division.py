@@ -7,7 +7,7 @@ Other objects may then no longer fit, so this repeats until nothing changes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_manager.admission.allowance import Excess, describe_excesses, network_needs
 from orch_manager.state.objects import referenced_ids, used_ids
@@ -61,6 +61,13 @@ _DEFAULT_POLICY: Final = (
 _REASON_LENGTH: Final = 400
 
 
+class _Group(NamedTuple):
+    """The IDs of some objects, and the volumes and IDs that tie them together."""
+
+    keys: set[str]
+    links: set[str]
+
+
 class Division:
     """Decides the owners on a draft of the state, so that each object is written only once.
 
@@ -74,6 +81,7 @@ class Division:
         self._draft = PendingState(reader)
         self._draft.set(Cluster, cluster.id, cluster)
         self._items = {item.id: item for item in top_level_objects(reader)}
+        #: The team whose prefix covered each object, by ID.
         self._covered = {key: owner for key, item in self._items.items() if (owner := self._covering_team(item))}
         #: Why each withheld object is withheld, by ID.
         self._reasons: dict[str, str] = {}
@@ -85,7 +93,10 @@ class Division:
             reserve(self._draft, team, [service for service in protected if service.team != team.name], ())
         #: What would not fit even if the team had everything else.
         self._obstacles = {key: self._own_excesses(key) for key in self._covered}
-        found = self._taken_by(service for service in protected if not service.team) | self._unfit()
+        self._withhold(self._taken_by(service for service in protected if not service.team) | self._unfit())
+
+    def _withhold(self, found: dict[str, str]) -> None:
+        """Gives objects to the administrators, and then what follows from that. `found` has the reasons by ID."""
         while found:
             self._reasons |= found
             for key in found:
@@ -103,9 +114,8 @@ class Division:
         for team in sorted({self._covered[key] for key in self._reasons}):
             for keys in self._groups([key for key in self._reasons if self._covered[key] == team]):
                 group = WithheldObjects(team=team, reasons={key: self._reasons[key][:_REASON_LENGTH] for key in keys})
-                for option, value in sorted(
-                    {(each.option, each.value) for key in keys for each in self._obstacles[key]}
-                ):
+                needs = {(each.option, each.value) for key in keys for each in self._obstacles[key]}
+                for option, value in sorted(needs):
                     group.needs.add(option=option, value=value)
                 yield group
 
@@ -148,10 +158,10 @@ class Division:
     def _excesses(self, key: str) -> Iterator[tuple[Named, list[Excess]]]:
         for member in self._members(key):
             found = [] if isinstance(member, Stack) else stored_excesses(self._draft, member)
-            # An open socket keeps its rights.
-            for access in sorted(sockets_of(self._draft, member)) if isinstance(member, Service) else ():
-                if access.team != prefix_of(self._teams[member.team]):
-                    found.append(Excess(f"a Docker socket for {access.team or 'the whole cluster'}"))
+            if isinstance(member, Service):  # An open socket keeps its rights.
+                for access in sorted(sockets_of(self._draft, member)):
+                    if access.team != prefix_of(self._teams[member.team]):
+                        found.append(Excess(f"a Docker socket for {access.team or 'the whole cluster'}"))
             if found:
                 yield member, found
 
@@ -159,7 +169,7 @@ class Division:
         return [excess for _, excesses in self._excesses(key) for excess in excesses]
 
     def _unfit(self) -> dict[str, str]:
-        """Returns why each of the teams' objects that does not fit does not, by ID."""
+        """Returns the reason for each object that does not fit its team, by ID."""
         reasons = {}
         for item, _ in self.given():
             if found := [describe_excesses(describe_object(each), more) for each, more in self._excesses(item.id)]:
@@ -181,7 +191,7 @@ class Division:
                 taken |= {anonymous[creator]: "the same anonymous volume" for creator in shared}
             for key, thing in taken.items():
                 reasons[key] = f"the administrators' {describe_object(user)} uses {thing}"
-                if self._covered.get(user.id) != self._covered[key]:
+                if self._covered.get(user.id) != self._covered[key]:  # the two cannot return to the team together
                     self._obstacles[key].append(Excess(thing))
         return reasons
 
@@ -193,15 +203,17 @@ class Division:
     def _groups(self, keys: Sequence[str]) -> list[set[str]]:
         """Groups objects that use each other, or the same volume."""
         ids = {member.id for key in keys for member in self._members(key)}
-        groups: list[tuple[set[str], set[str]]] = []
+        groups: list[_Group] = []
         for key in keys:
-            joined, links = {key}, {link for member in self._members(key) for link in self._links(member, ids)}
-            for group in [group for group in groups if not links.isdisjoint(group[1])]:
+            joined = {key}
+            links = {link for member in self._members(key) for link in self._links(member, ids)}
+            linked = [group for group in groups if not links.isdisjoint(group.links)]
+            for group in linked:
                 groups.remove(group)
-                joined |= group[0]
-                links |= group[1]
-            groups.append((joined, links))
-        return [joined for joined, _ in groups]
+                joined |= group.keys
+                links |= group.links
+            groups.append(_Group(joined, links))
+        return [group.keys for group in groups]
 
     def _links(self, item: Named, ids: set[str]) -> set[str]:
         """Returns the names of an object's volumes, and those of some IDs that it has or refers to."""
@@ -209,7 +221,8 @@ class Division:
             return {item.id}
         related: list[Named] = [item]
         related += self._draft.find(Stack, name=item.spec.annotations.labels.get(NAMESPACE_LABEL, ""))
-        used, volumes = set[str](), {name_of(item)} if isinstance(item, Volume) else set()
+        used: set[str] = set()
+        volumes = {name_of(item)} if isinstance(item, Volume) else set()
         if isinstance(item, Service):
             related += pod_services(self._draft, item)
             related += [each for need in item.spec.depends_on for each in self._draft.find(Service, name=need.service)]
@@ -229,13 +242,13 @@ def _protected(reader: StoreReader) -> list[Service]:
     ids = {mate.id for service in privileged for mate in (service, *pod_services(reader, service))}
     volumes = {pattern for service in privileged for pattern in volume_patterns(reader, service)}
     directories = {path for service in privileged for path in _data_directories(required[service.id])}
-    return [
-        service
-        for service in services
-        if service.id in ids
-        or any(is_reserved(name, volumes) for name in volume_patterns(reader, service))
-        or any(paths_overlap(own, path) for own in _data_directories(required[service.id]) for path in directories)
-    ]
+
+    def shares_data(service: Service) -> bool:
+        if any(is_reserved(name, volumes) for name in volume_patterns(reader, service)):
+            return True
+        return any(paths_overlap(own, path) for own in _data_directories(required[service.id]) for path in directories)
+
+    return [service for service in services if service.id in ids or shares_data(service)]
 
 
 def _privileges(reader: StoreReader, service: Service) -> set[str]:

@@ -79,8 +79,11 @@ def _deny_rule(reader: StoreReader, ended: EndedDenyRule) -> Iterator[UpgradeFin
 
 
 def _users(cluster: Cluster) -> Iterator[UpgradeFinding]:
-    for user in (user for user in cluster.users if lacks_team(cluster.teams, user.role, user.team)):
-        name, wider = shlex.quote(user.name), team_with_name(cluster.teams, user.team)
+    for user in cluster.users:
+        if not lacks_team(cluster.teams, user.role, user.team):
+            continue
+        name = shlex.quote(user.name)
+        wider = team_with_name(cluster.teams, user.team)
         cause = "a deployer needs a team, and this one had no stack prefix"
         if wider is not None:
             cause = f"the prefix {user.team} overlaps with team {wider.name}"
@@ -106,7 +109,8 @@ def _withheld(reader: StoreReader, cluster: Cluster) -> Iterator[UpgradeFinding]
         named = {name_of(item) for item in unowned.values() if starts_with_team(name_of(item), team.name)}
         advice, command = _how_to_return(reader, team, group, items, sorted(named.difference(map(name_of, items))))
         # The advice for a stack names the secrets, configs and volumes that have gone with it.
-        for item in [item for item in items if isinstance(item, Stack | Service)] or items:
+        subjects = [item for item in items if isinstance(item, Stack | Service)] or items
+        for item in subjects:
             yield UpgradeFinding(
                 key=f"owner/{item.id}",
                 subject=describe_object(item),

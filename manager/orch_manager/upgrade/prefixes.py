@@ -31,21 +31,23 @@ def sockets_of(reader: StoreReader, service: Service) -> set[SocketAccess]:
     return set(filter(None, (socket_access(task.container) for task in active_templates(reader, service))))
 
 
-def _prefixes(reader: StoreReader) -> tuple[set[str], ...]:
+def _prefixes(reader: StoreReader) -> list[str]:
+    """Returns the prefixes in use, by priority: users' first, and the wider ones first within each source."""
     cluster = cluster_of(reader)
-    return (
+    sources = (
         {user.team for user in cluster.users},
         {access.team for service in reader.all(Service) for access in sockets_of(reader, service)},
         {quota.prefix for quota in cluster.spec.quotas},
         {grant.prefix for grant in cluster.spec.domain_grants},
         {prefix for network in reader.all(Network) for prefix in network.shared_with},
     )
+    return [prefix for source in sources for prefix in sorted(source, key=lambda text: (len(text), text))]
 
 
 def teams_of_prefixes(reader: StoreReader) -> list[Team]:
     """Returns the teams with their allowances. Of overlapping prefixes, a user's wins, and then the wider one."""
     teams: list[Team] = []
-    for prefix in chain(*(sorted(source, key=lambda text: (len(text), text)) for source in _prefixes(reader))):
+    for prefix in _prefixes(reader):
         name = stated_name(prefix)
         is_valid = not team_name_problem(name) and len(prefix) <= len(name) + 1
         is_taken = any(starts_with_team(name, team.name) or starts_with_team(team.name, name) for team in teams)
@@ -80,7 +82,8 @@ def port_holder(reader: StoreReader, teams: TeamsByName) -> Team | None:
     if not ports:
         return None
     # No user, socket or object may become that team's.
-    taken = set(map(first_word, chain(*_prefixes(reader), map(name_of, top_level_objects(reader)))))
+    names_in_use = [*_prefixes(reader), *map(name_of, top_level_objects(reader))]
+    taken = set(map(first_word, names_in_use))
     names = chain(["reserved"], (f"reserved{number}" for number in count(2)))
     holder = Team(name=next(name for name in names if name not in taken))
     for port in sorted(ports):
@@ -95,7 +98,8 @@ def _port_numbers(owners: Iterable[Quota | Team]) -> set[int]:
 
 
 def _team(reader: StoreReader, prefix: str) -> Team:
-    spec, name = cluster_of(reader).spec, stated_name(prefix)
+    spec = cluster_of(reader).spec
+    name = stated_name(prefix)
     quotas = [quota for quota in spec.quotas if prefix_covers(quota.prefix, prefix)]
     # Its users could route the domain of a narrower prefix too, from a stack with that name.
     grants = (
@@ -149,7 +153,9 @@ def other_ended_rules(reader: StoreReader, teams: TeamsByName, holder: Team | No
     if spec.policy.strict:
         yield "the strict policy: to refuse a privilege to administrators too, run orchd --deny PRIVILEGE on each node"
     prefixes = set(map(prefix_of, teams.values()))
-    for quota in (quota for quota in spec.quotas if quota.prefix not in prefixes):
+    for quota in spec.quotas:
+        if quota.prefix in prefixes:
+            continue
         heirs = sorted(team.name for team in teams.values() if prefix_covers(quota.prefix, prefix_of(team)))
         fate = f"it is divided between these teams: {', '.join(heirs)}" if heirs else "only teams have quotas"
         yield f"the quota for {quota.prefix}*: {fate} (see orch team set --help)"

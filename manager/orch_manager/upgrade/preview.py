@@ -70,7 +70,8 @@ def _team(summary: TeamSummary) -> Iterator[str]:
 def main() -> None:
     """Runs the process."""
     state = State()
-    for item in read_snapshot(io.BytesIO(read_backup(sys.stdin.buffer).data))[1]:
+    _, items = read_snapshot(io.BytesIO(read_backup(sys.stdin.buffer).data))
+    for item in items:
         state.put(item)
     for line in preview(state):
         sys.stdout.buffer.write(line.replace("\n", " ").encode() + b"\n")
