@@ -103,7 +103,10 @@ class FamilyState:
 
     def change_routes(self, removed: Collection[bytes], added: Mapping[bytes, bytes]) -> None:
         """Removes some of `route_elements` and then adds others, in one atomic batch."""
-        before = {key: self.route_elements.pop(key) for key in (*removed, *added) if key in self.route_elements}
+        before = {}
+        for key in (*removed, *added):
+            if key in self.route_elements:
+                before[key] = self.route_elements.pop(key)
         self.route_elements.update(added)
         if before != added:
             self.change({ROUTER_ROUTES: (before, added)})
@@ -114,7 +117,8 @@ class FamilyState:
         elements = repair_elements(
             self._nftables, {**self.balancer.desired_elements(), ROUTER_ROUTES: self.route_elements}
         )
-        self._doubts_all_ports |= bool(repairs or elements)
+        if repairs or elements:
+            self._doubts_all_ports = True
         return repairs + [("router-elements", text) for text in elements]
 
     def tracked_addresses(self) -> set[bytes]:
@@ -136,18 +140,19 @@ class FamilyState:
 
     def flush_redirected_flows(self) -> int:
         """Deletes the UDP flows that no longer lead where their published port does, and returns their number."""
-        ports = None if self._doubts_all_ports else self.balancer.redirected_ports
-        if ports is not None and not ports:
+        if not self._doubts_all_ports and not self.balancer.redirected_ports:
             return 0
+        ports = None if self._doubts_all_ports else self.balancer.redirected_ports
         count = conntrack.flush_udp(self._nftables.netlink, self.family, ports, self._is_redirected)
         self.balancer.redirected_ports.clear()
         self._doubts_all_ports = False
         return count
 
     def _is_redirected(self, original: conntrack.Direction, reply: conntrack.Direction) -> bool:
-        return original.destination == self.uplink_address and not self.balancer.leads_to(
-            ("udp", original.port), reply.source, int.from_bytes(reply.source_port, "big")
-        )
+        if original.destination != self.uplink_address:
+            return False
+        target_port = int.from_bytes(reply.source_port, "big")
+        return not self.balancer.leads_to(("udp", original.port), reply.source, target_port)
 
 
 def create_family_states(network: Network, uplink: Uplink) -> tuple[FamilyState, ...]:

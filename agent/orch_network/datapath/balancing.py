@@ -1,5 +1,8 @@
 """Load balancer state: assigns backends to the slots of a network's VIPs and published ports.
 
+A router's rules draw a random slot for each new connection, and a map leads from the slot to a backend. A backend may
+draw itself, so each is also in the hairpin set for as long as any VIP has it.
+
 This module does no I/O. Every update returns the old and new elements of each affected nftables set.
 """
 
@@ -7,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import attrgetter
 
 from orch_network import limits
@@ -25,17 +28,23 @@ from orch_network.datapath.rules.sets import (
 from orch_network.protocol import PublishedPort, Service
 
 _SLOT_WORDS = tuple(map(slot_word, range(limits.SLOTS)))
+#: The backend in each slot.
 Owners = tuple[bytes | None, ...]
+_NO_OWNERS: Owners = (None,) * limits.SLOTS
+#: The elements before and after an update, by the name of the set.
 Changes = dict[str, tuple[Mapping[bytes, bytes], Mapping[bytes, bytes]]]
 
 
 @dataclass(slots=True)
 class BackendPool:
-    """The backends of a VIP or published port. ``holder`` is the ID of the service that owns the VIP."""
+    """The backends of a VIP or published port."""
 
     owners: Owners
     members: tuple[bytes, ...] = ()
-    holder: str = ""
+    #: For a VIP, the ID of its service.
+    service_id: str = ""
+    #: For a published port, the target port of each backend.
+    targets: Mapping[bytes, int] = field(default_factory=dict)
 
 
 class LoadBalancer:
@@ -46,9 +55,10 @@ class LoadBalancer:
         self.services: dict[str, Service] = {}
         self.ports: dict[tuple[str, int], PublishedPort] = {}
         self._vips: dict[bytes, BackendPool] = {}
-        #: Each port's backends, after the target port of each.
-        self._published: dict[tuple[str, int], tuple[dict[bytes, int], BackendPool]] = {}
+        self._published: dict[tuple[str, int], BackendPool] = {}
+        #: The owners that the kernel had at a restart, by packed VIP or port.
         self._learned: dict[bytes, list[bytes | None]] = {}
+        #: How many VIPs have each backend.
         self._hairpin: Counter[bytes] = Counter()
         self._stale_backends: set[bytes] = set()
         #: UDP ports that were closed or got another target. Their old backends may still be in use elsewhere.
@@ -74,52 +84,49 @@ class LoadBalancer:
 
     def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> Changes:
         """Updates some services and removes others. The cost does not depend on the remaining services."""
-        vips: dict[bytes, Owners] = {}
-        hairpins: dict[bytes, bool] = {}
+        old_owners: dict[bytes, Owners] = {}
+        had_hairpin: dict[bytes, bool] = {}
         for service_id in removed:
             if service_id in self.services:
-                self._replace(self.services.pop(service_id), None, vips, hairpins)
+                self._replace(self.services.pop(service_id), None, old_owners, had_hairpin)
         for service in changed:
             previous = self.services.get(service.id)
             self.services[service.id] = service
-            self._replace(previous, service, vips, hairpins)
+            self._replace(previous, service, old_owners, had_hairpin)
         before: dict[bytes, bytes] = {}
         after: dict[bytes, bytes] = {}
-        for vip, old in vips.items():
-            now = self._vips.get(vip)
-            _add_differences(vip, old, now.owners if now is not None else (None,) * limits.SLOTS, before, after)
-        return {
-            ROUTER_BACKENDS: (before, after),
-            ROUTER_HAIRPIN: (
-                {address * 2: b"" for address, was in hairpins.items() if was and address not in self._hairpin},
-                {address * 2: b"" for address, was in hairpins.items() if not was and address in self._hairpin},
-            ),
-        }
+        for vip, old in old_owners.items():
+            _add_differences(vip, old, self._owners(vip), before, after)
+        lost = [address for address, had in had_hairpin.items() if had and address not in self._hairpin]
+        gained = [address for address, had in had_hairpin.items() if not had and address in self._hairpin]
+        return {ROUTER_BACKENDS: (before, after), ROUTER_HAIRPIN: (_hairpin_elements(lost), _hairpin_elements(gained))}
 
     def _replace(
-        self, old: Service | None, new: Service | None, vips: dict[bytes, Owners], hairpins: dict[bytes, bool]
+        self, old: Service | None, new: Service | None, old_owners: dict[bytes, Owners], had_hairpin: dict[bytes, bool]
     ) -> None:
-        """Replaces a service, and records the original state of what it changes in ``vips`` and ``hairpins``."""
-        old_vip, new_vip = (self._vip(service) if service is not None else b"" for service in (old, new))
+        """Replaces a service. Records the state of each VIP and backend before the update first touches it."""
+        old_vip = self._vip(old) if old is not None else b""
+        new_vip = self._vip(new) if new is not None else b""
         for vip in filter(None, (old_vip, new_vip)):
-            current = self._vips.get(vip)
-            vips.setdefault(vip, current.owners if current is not None else (None,) * limits.SLOTS)
-        # The connections of these backends may be balanced back to them.
-        before = set(self._vips[old_vip].members if old_vip in self._vips else ())
+            old_owners.setdefault(vip, self._owners(vip))
+        before = set(self._vips[old_vip].members) if old_vip in self._vips else set()
         if old_vip and old_vip != new_vip:
             self._drop_vip(old_vip)
         after = set(self._assign_vip(new)) if new is not None else set()
-        for addresses, by in ((before - after, -1), (after - before, 1)):
-            for address in addresses:
-                hairpins.setdefault(address, address in self._hairpin)
-                self._hairpin[address] += by
-                if not self._hairpin[address]:
-                    del self._hairpin[address]
+        for address in before ^ after:
+            had_hairpin.setdefault(address, address in self._hairpin)
+            self._hairpin[address] += 1 if address in after else -1
+            if not self._hairpin[address]:
+                del self._hairpin[address]
+
+    def _owners(self, vip: bytes) -> Owners:
+        pool = self._vips.get(vip)
+        return pool.owners if pool is not None else _NO_OWNERS
 
     def vip_owner(self, vip: str) -> str | None:
         """Returns the ID of the service that owns a VIP, or None if the VIP is free or in the other family."""
         pool = self._vips.get(parse_address(vip, "vip"))
-        return pool.holder if pool is not None else None
+        return pool.service_id if pool is not None else None
 
     def _vip(self, service: Service) -> bytes:
         """Returns the service's VIP in this family, or b"" if it has none."""
@@ -127,8 +134,13 @@ class LoadBalancer:
         return parse_address(text, "vip") if text else b""
 
     def _members(self, service: Service) -> tuple[bytes, ...]:
-        texts = set(map(attrgetter(self._family.pick("address", "address6")), service.backends)) - {""}
-        return tuple(sorted(set(pack_addresses(texts.difference(service.avoided) or texts, self._family))))
+        address_of = attrgetter(self._family.pick("address", "address6"))
+        addresses = set(map(address_of, service.backends)) - {""}
+        preferred = addresses.difference(service.avoided)
+        return self._pack_sorted(preferred or addresses)  # an avoided backend is better than none
+
+    def _pack_sorted(self, addresses: Iterable[str]) -> tuple[bytes, ...]:
+        return tuple(sorted(set(pack_addresses(addresses, self._family))))
 
     def _assign_vip(self, service: Service) -> tuple[bytes, ...]:
         """Assigns the slots of a service's VIP, and returns its backends."""
@@ -179,7 +191,7 @@ class LoadBalancer:
         return {}
 
     def _drop_port(self, key: tuple[str, int]) -> None:
-        self._stale_backends |= set(self._published.pop(key)[1].members)
+        self._stale_backends |= set(self._published.pop(key).members)
         self._redirect(*key)
 
     def _redirect(self, protocol: str, published: int) -> None:
@@ -189,28 +201,28 @@ class LoadBalancer:
     def leads_to(self, key: tuple[str, int], backend: bytes, target: int) -> bool:
         """Returns whether a published port forwards to a port of a backend."""
         current = self._published.get(key)
-        return current is not None and current[0].get(backend) == target
+        return current is not None and current.targets.get(backend) == target
 
     def _assign_port(self, key: tuple[str, int], port: PublishedPort) -> None:
-        texts = (text for text in port.endpoints if (":" in text) is (self._family is not IPV4))
-        members = tuple(sorted(set(pack_addresses(texts, self._family))))
+        is_ipv6 = self._family is not IPV4
+        members = self._pack_sorted(text for text in port.endpoints if (":" in text) == is_ipv6)
         previous = self._published.get(key)
         learned = self._learned.get(port_words(*key), ())
-        owners = _next_owners(previous[1] if previous is not None else None, members, learned)
+        owners = _next_owners(previous, members, learned)
         if previous is not None:
-            self._stale_backends |= set(previous[1].members) - set(members)
+            self._stale_backends |= set(previous.members) - set(members)
         old = self.ports.get(key, port)
         if (old.service_id, old.target, old.other_targets) != (port.service_id, port.target, port.other_targets):
             self._redirect(*key)
         others = {parse_address(each.address, "endpoint"): each.port for each in port.other_targets}
         targets = {member: others.get(member, port.target) for member in members}
-        self._published[key] = (targets, BackendPool(owners, members))
+        self._published[key] = BackendPool(owners, members, targets=targets)
 
     def _port_elements(self, key: tuple[str, int]) -> dict[bytes, bytes]:
         if key not in self._published:
             return {}
-        targets, pool = self._published[key]
-        data = {address: address + port_word(target) for address, target in targets.items()}
+        pool = self._published[key]
+        data = {address: address + port_word(target) for address, target in pool.targets.items()}
         elements = _slot_elements(port_words(*key), pool.owners)
         return {element: data[address] for element, address in elements.items()}
 
@@ -225,7 +237,7 @@ class LoadBalancer:
         return {
             ROUTER_BACKENDS: backends,
             ROUTER_PUBLISHED: self._published_elements(),
-            ROUTER_HAIRPIN: {address * 2: b"" for address in +self._hairpin},
+            ROUTER_HAIRPIN: _hairpin_elements(address for address, uses in self._hairpin.items() if uses > 0),
         }
 
     def take_stale(self) -> set[bytes]:
@@ -234,7 +246,7 @@ class LoadBalancer:
             return set()
         stale = {address for address in self._stale_backends if address not in self._hairpin}
         self._stale_backends = set()
-        return stale.difference(*(pool.members for _, pool in self._published.values()))
+        return stale.difference(*(pool.members for pool in self._published.values()))
 
     def requeue_stale(self, backends: set[bytes]) -> None:
         """Queues backends for the next ``take_stale`` call."""
@@ -272,3 +284,7 @@ def _add_differences(
 
 def _slot_elements(prefix: bytes, owners: Owners) -> dict[bytes, bytes]:
     return {prefix + word: owner for word, owner in zip(_SLOT_WORDS, owners, strict=True) if owner is not None}
+
+
+def _hairpin_elements(backends: Iterable[bytes]) -> dict[bytes, bytes]:
+    return {address + address: b"" for address in backends}

@@ -59,7 +59,8 @@ class ParentInterfaces:
         if existing is not None:
             return existing
         base, dot, number = name.rpartition(".")
-        base_link = links.get(base) if dot and number.isdecimal() and 0 < int(number) < 4095 else None
+        is_vlan_id = number.isdecimal() and 0 < int(number) < 4095
+        base_link = links.get(base) if dot and is_vlan_id else None
         if base_link is None:
             raise Conflict(f"this node has no interface {name}: create it, or choose another parent")
         self._link.execute(sublinks.create_vlan(name, base_link.index, int(number), _ALIAS))

@@ -34,6 +34,7 @@ class Encryption:
         self._path = path
         self._namespaces = namespaces
         self._unavailable_reason = "its kernel has no WireGuard"
+        #: WireGuard's generic netlink family, or 0 if encryption is unavailable.
         self._family = 0
         self._peers: set[WireGuardPeer] = set()
         self._local = b""
@@ -51,7 +52,8 @@ class Encryption:
             return self._open() if self._family else False
         except KernelError as failure:
             # Unencrypted networks must keep working.
-            self._family, self._unavailable_reason = 0, f"WireGuard failed: {failure}"
+            self._family = 0
+            self._unavailable_reason = f"WireGuard failed: {failure}"
             return False
 
     def _open(self) -> bool:
@@ -70,7 +72,8 @@ class Encryption:
         return is_new
 
     def _open_sockets(self) -> None:
-        self._link, self._generic = NetlinkSocket(NETLINK_ROUTE), NetlinkSocket(NETLINK_GENERIC)
+        self._link = NetlinkSocket(NETLINK_ROUTE)
+        self._generic = NetlinkSocket(NETLINK_GENERIC)
 
     def _mount(self) -> None:
         netns.release(self._path)
@@ -100,7 +103,8 @@ class Encryption:
         self._peers.update(added)
         if not self._port:
             return
-        if (link := rt.links_by_name(self._link).get(_DEVICE)) is None or not link.is_up:
+        link = rt.links_by_name(self._link).get(_DEVICE)
+        if link is None or not link.is_up:
             self.repair()
         else:
             self._generic.execute(wireguard.change_peers(self._family, _DEVICE, self._port, added, removed))
@@ -157,15 +161,14 @@ class Encryption:
 
     def _repair_address(self, index: int) -> Iterator[str]:
         """Sets the device's address and removes old ones, which may belong to another node by now."""
-        desired = (index, self._local, family_of(self._local).bits)
+        desired = rt.LinkAddress(index, self._local, family_of(self._local).bits)
         read = (rt.read_address(body) for family in (IPV4, IPV6) for body in self._link.dump(rt.list_addresses(family)))
-        current = {entry for entry in read if entry[0] == index}
+        current = {entry for entry in read if entry.link == index}
         if current != {desired}:
+            wrong = current - {desired}
             # Add first: deleting the last address would also delete the routes.
-            self._link.execute(
-                [rt.add_address(*desired), *(rt.delete_address(*entry) for entry in current - {desired})]
-            )
-            yield f"{len(current - {desired})} wrong addresses" if desired in current else "lost the node's address"
+            self._link.execute([rt.add_address(*desired), *(rt.delete_address(*entry) for entry in wrong)])
+            yield f"{len(wrong)} wrong addresses" if desired in current else "lost the node's address"
 
     def _repair_peers(
         self, current: Collection[WireGuardPeer], desired: Collection[WireGuardPeer], index: int
@@ -178,7 +181,8 @@ class Encryption:
         actual_routes = {route for route in read if route is not None}
         self._link.execute([rt.delete_route(route) for route in actual_routes - routes])
         self._link.execute([rt.replace_route(route) for route in routes - actual_routes])
-        return [("encryption-peer", f"node {format_address(peer.address)} was missing") for peer in missing] + [
+        repairs = [("encryption-peer", f"node {format_address(peer.address)} was missing") for peer in missing]
+        return repairs + [
             ("stale-encryption-peer", f"node {format_address(peer.address)} is no longer a peer") for peer in stale
         ]
 

@@ -14,7 +14,7 @@ def repair_mtus(link: NetlinkSocket, desired: Mapping[str, int]) -> list[str]:
     wrong = [
         interface
         for interface in rt.links_by_name(link).values()
-        if desired.get(interface.name, interface.mtu) != interface.mtu
+        if interface.name in desired and desired[interface.name] != interface.mtu
     ]
     link.execute([rt.set_link_mtu(interface.index, interface.name, desired[interface.name]) for interface in wrong])
     return [f"{interface.name} had an MTU of {interface.mtu}, not {desired[interface.name]}" for interface in wrong]

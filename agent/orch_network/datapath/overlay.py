@@ -82,8 +82,10 @@ class Overlay:
             requests += [rt.replace_neighbour(neighbour) for neighbour in self._neighbours(node)]
             requests.append(vxlan.replace_forwarding(self._forwarding(node)))
             requests += [rt.replace_route(route) for route in self._reply_routes(node)]
-        routes = delta.routes_set.items()
-        return requests + [rt.replace_route(self._route(*route)) for route in routes if route[0] not in local]
+        for address, node in delta.routes_set.items():
+            if address not in local:
+                requests.append(rt.replace_route(self._route(address, node)))
+        return requests
 
     def retire_routes(self, delta: RouteDelta) -> None:
         """Marks the routes to removed tasks for later deletion. Load balancers may still use them briefly."""
@@ -97,12 +99,14 @@ class Overlay:
 
     def delete_retired_routes(self) -> list[Request]:
         """Returns the requests that delete the entries of removed tasks and unused nodes."""
-        routes = [route for route in self._retired_routes.items() if route[0] not in self.remotes.routes]
+        # An address or a node may have come back into use since it was retired.
+        routes = {address: node for address, node in self._retired_routes.items() if address not in self.remotes.routes}
         nodes = [node for node in self._retired_nodes if node not in self.remotes.nodes]
-        self._retired_routes, self._retired_nodes = {}, set()
+        self._retired_routes = {}
+        self._retired_nodes = set()
         if not self.index:
             return []
-        requests = [rt.delete_route(self._route(*route)) for route in routes]
+        requests = [rt.delete_route(self._route(address, node)) for address, node in routes.items()]
         for node in nodes:
             requests += [rt.delete_route(route) for route in self._reply_routes(node)]
             requests.append(vxlan.delete_forwarding(self._forwarding(node)))
@@ -121,8 +125,8 @@ class Overlay:
 
     def desired_routes(self, local: Container[bytes]) -> Iterator[rt.Route]:
         """Returns the routes that the device should have."""
-        routes = self._retired_routes | self.remotes.routes if self.index else {}
-        to_tasks = (self._route(*route) for route in routes.items() if route[0] not in local)
+        routes = (self._retired_routes | self.remotes.routes) if self.index else {}
+        to_tasks = (self._route(address, node) for address, node in routes.items() if address not in local)
         return chain(chain.from_iterable(map(self._reply_routes, self._nodes())), to_tasks)
 
     def desired_neighbours(self) -> Iterator[rt.Neighbour]:

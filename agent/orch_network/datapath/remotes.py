@@ -44,36 +44,59 @@ class Remotes:
 
     def change(self, changed: Mapping[str, Service | None]) -> RouteDelta:
         """Applies service updates, keyed by ID. None removes a service."""
-        before: dict[bytes, bytes | None] = {}
         was_meshed = bool(self._meshed)
+        touched: list[bytes] = []
         for service_id, service in changed.items():
-            remotes = service.remotes if service is not None else ()
-            removed, added = difference(self._by_service.pop(service_id, ()), remotes)
-            if remotes:
-                self._by_service[service_id] = remotes
-            (self._meshed.add if service is not None and service.meshed else self._meshed.discard)(service_id)
-            for remotes_of_kind, apply in ((removed, list.remove), (added, list.append)):
-                for remote in remotes_of_kind:
-                    address = parse_address(remote.address, "remote")
-                    before[address] = self.routes.get(address)
-                    apply(self._claims.setdefault(address, []), parse_address(remote.node, "node"))
-        routes_set, routes_removed = {}, {}
-        for address, node in before.items():
-            if not self._claims[address]:
-                del self._claims[address]
-                if self.routes.pop(address, None) and node:
-                    routes_removed[address] = node
-            elif self._claims[address][-1] != node:
-                routes_set[address] = self.routes[address] = self._claims[address][-1]
-        gained = [*routes_set.values()]
-        lost = [node for address in (*routes_set, *routes_removed) if (node := before[address])]
-        if was_meshed != bool(self._meshed):
-            (lost if was_meshed else gained).extend(self.peers)
+            touched += self._change_claims(service_id, service.remotes if service is not None else ())
+            if service is not None and service.meshed:
+                self._meshed.add(service_id)
+            else:
+                self._meshed.discard(service_id)
+        before = {address: self.routes.get(address) for address in touched}
+        routes_set, routes_removed = self._follow_claims(before.keys())
+        gained = list(routes_set.values())
+        lost = [node for address, node in before.items() if node and node != self.routes.get(address)]
+        if self._meshed and not was_meshed:
+            gained += self.peers
+        elif was_meshed and not self._meshed:
+            lost += self.peers
         return RouteDelta(routes_set, routes_removed, *self._count(gained, lost))
+
+    def _change_claims(self, service_id: str, remotes: tuple[Remote, ...]) -> list[bytes]:
+        """Replaces the claims of a service, and returns the addresses whose claims have changed."""
+        removed, added = difference(self._by_service.pop(service_id, ()), remotes)
+        if remotes:
+            self._by_service[service_id] = remotes
+        touched = []
+        for remote in removed:
+            address = parse_address(remote.address, "remote")
+            self._claims[address].remove(parse_address(remote.node, "node"))
+            touched.append(address)
+        for remote in added:
+            address = parse_address(remote.address, "remote")
+            self._claims.setdefault(address, []).append(parse_address(remote.node, "node"))
+            touched.append(address)
+        return touched
+
+    def _follow_claims(self, addresses: Collection[bytes]) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
+        """Routes each address to its latest claim. Returns the routes that were set, and those that were removed."""
+        routes_set, routes_removed = {}, {}
+        for address in addresses:
+            claims = self._claims[address]
+            if not claims:
+                del self._claims[address]
+                if address in self.routes:
+                    routes_removed[address] = self.routes.pop(address)
+            elif claims[-1] != self.routes.get(address):
+                routes_set[address] = claims[-1]
+        self.routes.update(routes_set)
+        return routes_set, routes_removed
 
     def change_peers(self, added: Collection[bytes], removed: Collection[bytes]) -> RouteDelta:
         """Applies a change of `peers`."""
-        return RouteDelta({}, {}, *(self._count(added, removed) if self._meshed else self._count((), ())))
+        if not self._meshed:
+            return RouteDelta({}, {}, frozenset(), frozenset())
+        return RouteDelta({}, {}, *self._count(added, removed))
 
     def _count(self, gained: Collection[bytes], lost: Collection[bytes]) -> tuple[frozenset[bytes], frozenset[bytes]]:
         """Counts the uses of nodes. Returns those that got their first use, and those that lost their last."""

@@ -74,7 +74,7 @@ class Router:
     @property
     def has_ipv6(self) -> bool:
         """Whether the network has IPv6."""
-        return self.family_states[-1].family is IPV6
+        return IPV6 in self.families
 
     def _update_node_alias(self) -> None:
         desired = self.overlay.desired
@@ -136,7 +136,7 @@ class Router:
         changed = []
         for name, value in self._desired_sysctls().items():
             current = netns.read_sysctl(name)
-            if current not in (value, ""):
+            if current not in (value, ""):  # a kernel without IPv6 lacks some
                 netns.write_sysctl(name, value)
                 changed.append(name)
         return changed + raise_timeouts()
@@ -308,7 +308,10 @@ class Router:
 
     def vip_owner(self, vip: str) -> str | None:
         """Returns the ID of the service that owns a VIP, or None if the VIP is free."""
-        return next(filter(None, (state.balancer.vip_owner(vip) for state in self.family_states)), None)
+        for state in self.family_states:
+            if owner := state.balancer.vip_owner(vip):
+                return owner
+        return None
 
     def put_services(self, changed: Iterable[Service], removed: Iterable[str]) -> None:
         """Updates some services and removes others in one atomic batch."""
@@ -353,6 +356,7 @@ class Router:
         connecting then retransmits and reaches another backend instead of getting "no route to host".
         """
         released = self._released_addresses.union(self.overlay.retired)
+        # An address may already belong to a new task, here or on another node.
         removed = released.difference(self.task_of_address).difference(self.overlay.remotes.routes)
         self._released_addresses.clear()
         flushed = [

@@ -78,8 +78,10 @@ class Routing:
         Each table is compared with the desired state at the time of its dump, so changes in between do no harm.
         """
         for state in self._family_states:
-            bodies, verified = self._link.dump(rt.list_routes(state.family)), self._verified_hashes
-            if verified.get(state.family) != (digest := hash(b"".join(bodies))):
+            bodies = self._link.dump(rt.list_routes(state.family))
+            digest = hash(b"".join(bodies))
+            verified = self._verified_hashes  # `invalidate` may replace it between two steps
+            if verified.get(state.family) != digest:
                 routes = self._desired_routes(state, rt.links_by_name(self._link))
                 if not (yield from _are_equal(map(rt.read_route, bodies), routes)):
                     return False
@@ -98,10 +100,14 @@ class Routing:
         repairs: Repairs = []
         for state in self._family_states:
             repairs += self._repair_addresses(state, links)
-            repairs += self._repair_routes(state, links) if tables else ()
+            if tables:
+                repairs += self._repair_routes(state, links)
             repairs += self._repair_rules(state.family)
-            repairs += self._repair_neighbours(state.family, links) if tables else ()
-        return repairs + (self._overlay.repair_forwarding(self._link) if tables else [])
+            if tables:
+                repairs += self._repair_neighbours(state.family, links)
+        if tables:
+            repairs += self._overlay.repair_forwarding(self._link)
+        return repairs
 
     def _repair_addresses(self, state: FamilyState, links: Mapping[str, rt.Link]) -> Repairs:
         repairs, requests = [], []
@@ -128,9 +134,8 @@ class Routing:
         stale = [route for key, route in current.items() if key not in desired]
         self._link.execute([rt.delete_route(route) for route in stale])
         self._link.execute([rt.replace_route(route) for route in missing])
-        return [("router-route", f"route {route.describe()} was missing or differed") for route in missing] + [
-            ("stale-route", f"route {route.describe()} was stale") for route in stale
-        ]
+        repairs = [("router-route", f"route {route.describe()} was missing or differed") for route in missing]
+        return repairs + [("stale-route", f"route {route.describe()} was stale") for route in stale]
 
     def _desired_routes(self, state: FamilyState, links: Mapping[str, rt.Link]) -> Iterator[rt.Route]:
         routes = _unreachable_routes(self._blocked | set(state.subnets), state.family)
@@ -168,7 +173,8 @@ class Routing:
         read = (rt.read_neighbour(body) for body in self._link.dump(rt.list_neighbours(family)))
         current = {neighbour for neighbour in read if neighbour is not None}
         own = {link.index for name, link in links.items() if name.startswith(limits.TASK_LINK_PREFIX)}
-        own |= {self._overlay.index} - {0}
+        if self._overlay.index:
+            own.add(self._overlay.index)
         desired_keys = {(neighbour.link, neighbour.address) for neighbour in desired}
         stale = [
             neighbour
@@ -178,20 +184,26 @@ class Routing:
         missing = desired - current
         self._link.execute([rt.delete_neighbour(neighbour) for neighbour in stale])
         self._link.execute([rt.replace_neighbour(neighbour) for neighbour in missing])
-        return [
-            ("router-neighbour", f"neighbour {format_address(neighbour.address)} was missing or differed")
-            for neighbour in missing
-        ] + [("stale-neighbour", f"neighbour {format_address(neighbour.address)} was stale") for neighbour in stale]
+        repairs = [
+            ("router-neighbour", f"neighbour {format_address(each.address)} was missing or differed")
+            for each in missing
+        ]
+        return repairs + [("stale-neighbour", f"neighbour {format_address(each.address)} was stale") for each in stale]
 
 
 def _are_equal(current: Iterable[_T | None], desired: Iterable[_T]) -> Generator[None, None, bool]:
     """Compares the hashes of two tables' entries in steps. None stands for an entry that is not orch's."""
-    hashes: tuple[set[int], set[int]] = (set(), set())
-    for found, entries in zip(hashes, (iter(current), iter(desired)), strict=True):
-        while step := list(islice(entries, _ENTRIES_PER_STEP)):
-            found.update(map(hash, filter(None, step)))
-            yield
-    return hashes[0] == hashes[1]
+    current_hashes = yield from _hash_in_steps(iter(current))
+    desired_hashes = yield from _hash_in_steps(iter(desired))
+    return current_hashes == desired_hashes
+
+
+def _hash_in_steps(entries: Iterator[object]) -> Generator[None, None, set[int]]:
+    hashes: set[int] = set()
+    while step := list(islice(entries, _ENTRIES_PER_STEP)):
+        hashes.update(hash(entry) for entry in step if entry is not None)
+        yield
+    return hashes
 
 
 def _unreachable_routes(subnets: frozenset[Subnet], family: Family) -> list[rt.Route]:

@@ -33,11 +33,12 @@ def assign(previous: Sequence[B | None], backends: Sequence[B], slots: int = SLO
             owners[slot] = owner
     # The backends with the most slots keep the extra ones. The sort is stable, so input order breaks ties.
     by_holding = sorted(serving, key=lambda backend: -len(held[backend]))
-    quota = {backend: share + (rank < extra) for rank, backend in enumerate(by_holding)}
+    quota = {backend: share + 1 if rank < extra else share for rank, backend in enumerate(by_holding)}
+    missing: list[B] = []  # a backend appears once for each slot that it lacks
     for backend in serving:
         for slot in held[backend][quota[backend] :]:
             owners[slot] = None
-    missing = [backend for backend in serving for _ in range(quota[backend] - min(len(held[backend]), quota[backend]))]
+        missing += [backend] * max(quota[backend] - len(held[backend]), 0)
     free = (slot for slot, owner in enumerate(owners) if owner is None)
     for slot, backend in zip(free, missing, strict=True):
         owners[slot] = backend

@@ -29,7 +29,9 @@ FIRST_LINK: Final = "eth0"
 #: The first link index inside a task. It avoids the tunnel links that some kernels create in every namespace.
 _FIRST_INDEX = 100
 _LOOPBACK_INDEX = 1
-_IPV6_SETTINGS = (("addr_gen_mode", "1"), ("accept_ra", "0"), ("disable_ipv6", "0"))
+_IPV6_ON_LAN = (("accept_ra", "0"), ("disable_ipv6", "0"))
+#: Mode 1 generates no link-local address.
+_IPV6_ROUTED = (("addr_gen_mode", "1"), *_IPV6_ON_LAN)
 #: Public addresses, which stand for the internet in route lookups. Nothing is sent to them.
 _INTERNET = ("198.41.0.4", "2001:503:ba3e::2:30")
 _RULE_MAIN, _FIRST_RULE, _FIRST_TABLE = 100, 101, 101
@@ -149,12 +151,14 @@ class NamespacePool:
         network_id = router.network.id
         self._linked[network_id] = self._linked.pop(network_id, (router, deque()))
         if len(self._linked) > limits.POOL_NETWORKS:
-            self.discard(next(iter(self._linked)))
+            least_recent = next(iter(self._linked))
+            self.discard(least_recent)
 
     def discard(self, network_id: str) -> None:
         """Discards the namespaces that are linked to a network."""
-        _, linked = self._linked.pop(network_id, (None, deque[FreshNamespace]()))
-        _close_all(linked)
+        if network_id in self._linked:
+            _, linked = self._linked.pop(network_id)
+            _close_all(linked)
 
     def take(self, network_id: str = "") -> FreshNamespace:
         """Returns a namespace, preferably one that is linked to the network. Creates one if the pool is empty."""
@@ -273,12 +277,10 @@ def enable_ipv6(plan: Sequence[InterfacePlan]) -> None:
     for interface in plan:
         for assignment in interface.assignments:
             if assignment.family is IPV6:
-                _enable_ipv6_on(
-                    interface.name, _IPV6_SETTINGS if assignment.lan_gateway is None else _IPV6_SETTINGS[1:]
-                )
+                _enable_ipv6_on(interface.name, _IPV6_ROUTED if assignment.lan_gateway is None else _IPV6_ON_LAN)
 
 
-def _enable_ipv6_on(link_name: str, settings: Sequence[tuple[str, str]] = _IPV6_SETTINGS) -> None:
+def _enable_ipv6_on(link_name: str, settings: Sequence[tuple[str, str]] = _IPV6_ROUTED) -> None:
     for setting, value in settings:
         name = f"ipv6/conf/{link_name}/{setting}"
         if netns.read_sysctl(name) != value:
@@ -295,7 +297,8 @@ def configure_requests(plan: Sequence[InterfacePlan], *, prelinked: bool = False
     """
     requests: list[Request] = []
     for interface in plan:
-        if interface.position or not prelinked:
+        is_up = prelinked and interface.position == 0
+        if not is_up:
             requests.append(rt.set_link_up(interface.index, interface.name))
             requests += [rt.replace_neighbour(next_hop) for next_hop in interface.next_hops]
         requests += [
@@ -313,22 +316,23 @@ def rule_removal_requests(plan: Sequence[InterfacePlan]) -> list[Request]:
 
 def families(plan: Sequence[InterfacePlan]) -> list[Family]:
     """Returns the address families that a task uses."""
-    return [
-        family
-        for family in (IPV4, IPV6)
-        if any(assignment.family is family for interface in plan for assignment in interface.assignments)
-    ]
+    used = {assignment.family for interface in plan for assignment in interface.assignments}
+    return [family for family in (IPV4, IPV6) if family in used]
+
+
+def _assignments(plan: Sequence[InterfacePlan], family: Family) -> list[tuple[InterfacePlan, InterfaceAddress]]:
+    return [(interface, each) for interface in plan for each in interface.assignments if each.family is family]
 
 
 def _desired_rules(plan: Sequence[InterfacePlan], family: Family) -> list[rt.RoutingRule]:
     if len(plan) < 2:
         return []
-    return [rt.RoutingRule(_RULE_MAIN, rt.RT_TABLE_MAIN, only_specific=True)] + [
-        rt.RoutingRule(_FIRST_RULE + interface.position, _FIRST_TABLE + interface.position, assignment.address)
-        for interface in plan
-        for assignment in interface.assignments
-        if assignment.family is family and not assignment.is_default
-    ]
+    rules = [rt.RoutingRule(_RULE_MAIN, rt.RT_TABLE_MAIN, only_specific=True)]
+    for interface, assignment in _assignments(plan, family):
+        if not assignment.is_default:
+            position = interface.position
+            rules.append(rt.RoutingRule(_FIRST_RULE + position, _FIRST_TABLE + position, assignment.address))
+    return rules
 
 
 def desired_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
@@ -340,6 +344,7 @@ def desired_routes(plan: Sequence[InterfacePlan]) -> list[rt.Route]:
             any_address = assignment.family.any_address
             if assignment.gateway:
                 routes.append(rt.Route(any_address, 0, interface.index, assignment.gateway, assignment.address, table))
+            # With one network, the default route covers its subnets. On a LAN, the kernel adds the subnet's route.
             if len(plan) > 1 and assignment.lan_gateway is None:
                 routes += [
                     rt.Route(
@@ -365,7 +370,8 @@ def uses_tunnel(namespaces: netns.Namespaces, path: str, link_count: int, server
         link_count: how many links orch has given the task.
         servers: IPv4 or IPv6 addresses, with or without a zone ID.
     """
-    own = (0, _LOOPBACK_INDEX, *range(_FIRST_INDEX, _FIRST_INDEX + link_count))
+    no_route = 0
+    own = (no_route, _LOOPBACK_INDEX, *range(_FIRST_INDEX, _FIRST_INDEX + link_count))
     addresses = (parse_address(text.partition("%")[0], "address") for text in (*_INTERNET, *servers))
     try:
         with namespaces.open_rtnetlink(path) as link:
@@ -385,10 +391,8 @@ def _missing_in_family(link: NetlinkSocket, plan: Sequence[InterfacePlan], famil
     neighbours = {rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(family))}
     problems = [
         f"{interface.name} lacked its {family.name} address"
-        for interface in plan
-        for assignment in interface.assignments
-        if assignment.family is family
-        and (interface.index, assignment.address, assignment.prefix_length) not in addresses
+        for interface, assignment in _assignments(plan, family)
+        if (interface.index, assignment.address, assignment.prefix_length) not in addresses
     ]
     problems += [
         f"route {route.describe()} was missing"

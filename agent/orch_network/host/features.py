@@ -15,7 +15,7 @@ _LINK_LOCAL = (b"\xa9\xfe", b"\xfe\x80")
 
 
 def _is_reported(name: str) -> bool:
-    return name != "lo" and not name.startswith(limits.UPLINK_PREFIX)
+    return name not in ("", "lo") and not name.startswith(limits.UPLINK_PREFIX)
 
 
 def node_features() -> list[str]:
@@ -31,7 +31,8 @@ def node_features() -> list[str]:
     finally:
         link.close()
     names = sorted(rt.read_link(body).name for body in bodies)
-    return kinds + [f"link:{name}" for name in names if _is_reported(name)][: limits.MAX_REPORTED_LINKS]
+    links = [f"link:{name}" for name in names if _is_reported(name)]
+    return kinds + links[: limits.MAX_REPORTED_LINKS]
 
 
 def can_encrypt() -> bool:
@@ -57,6 +58,6 @@ def addresses_by_link() -> dict[str, list[str]]:
     result: dict[str, list[str]] = {}
     for index, address, _ in found:
         name = names.get(index, "")
-        if name and _is_reported(name) and not address.startswith(_LINK_LOCAL):
+        if _is_reported(name) and not address.startswith(_LINK_LOCAL):
             result.setdefault(name, []).append(format_address(address))
     return result

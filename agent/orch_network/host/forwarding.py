@@ -38,7 +38,9 @@ class HostForwarding:
         self._store = store
         self._nftables = nftables
         record = next(store.load(_KIND, _read_record), None)
-        self._mode, self._claimed = record or (ForwardingMode.AUTO, self._unrecorded_claims())
+        if record is None:
+            record = (ForwardingMode.AUTO, self._unrecorded_claims())
+        self._mode, self._claimed = record
         self._save()
 
     def _unrecorded_claims(self) -> set[Family]:
@@ -131,9 +133,14 @@ def enabling_file(family: Family, paths: Sequence[str] = _SYSCTL_PATHS) -> str:
         with contextlib.suppress(OSError):
             files += [f"{path}/{name}" for name in os.listdir(path) if name.endswith(".conf")]
     for path in files:
-        if any("".join(line.split()).replace(".", "/").removeprefix("-") in settings for line in _lines(path)):
+        if any(_normalise(line) in settings for line in _lines(path)):
             return path
     return ""
+
+
+def _normalise(line: str) -> str:
+    """sysctl.d(5) allows spaces, dots in place of slashes, and a leading "-" that ignores errors."""
+    return "".join(line.split()).replace(".", "/").removeprefix("-")
 
 
 def _lines(path: str) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack
+from typing import NamedTuple
 
 from orch_network.addresses import IPV4, IPV6, Family, family_of
 from orch_network.datapath.router import Router
@@ -23,8 +24,12 @@ from orch_network.datapath.rules.sets import (
 
 #: By set name and key.
 Elements = dict[str, dict[bytes, bytes]]
-#: The family, the set's name and the key.
-_Element = tuple[Family, str, bytes]
+
+
+class _Element(NamedTuple):
+    family: Family
+    set_name: str
+    key: bytes
 
 
 def _empty_sets() -> Elements:
@@ -50,11 +55,11 @@ class OverlayFilter:
         elements: list[_Element] = []
         if vxlan := router.overlay.desired:
             family = family_of(vxlan.local)
-            elements.append((family, NODE_DATA_PATH_PORTS, port_words("udp", vxlan.port)))
-            elements.append((family, NODE_DATA_PATH_PORTS, port_words("udp", router.network.wireguard_port)))
+            elements.append(_Element(family, NODE_DATA_PATH_PORTS, port_words("udp", vxlan.port)))
+            elements.append(_Element(family, NODE_DATA_PATH_PORTS, port_words("udp", router.network.wireguard_port)))
             if not router.network.encrypted:
-                elements.append((family, NODE_OVERLAY_VNIS, vni_word(vxlan.vni)))
-                elements.append((family, NODE_OVERLAY_PORTS, port_words("udp", vxlan.port)))
+                elements.append(_Element(family, NODE_OVERLAY_VNIS, vni_word(vxlan.vni)))
+                elements.append(_Element(family, NODE_OVERLAY_PORTS, port_words("udp", vxlan.port)))
         before = self._by_network.get(router.network.id, [])
         self._by_network[router.network.id] = elements
         self._count(elements, before)
@@ -65,6 +70,7 @@ class OverlayFilter:
         self._count([], self._by_network.pop(router.network.id, []) + _node_elements(nodes))
 
     def _count(self, gained: list[_Element], lost: list[_Element]) -> None:
+        """Adds the elements that get their first use, and removes those that lose their last."""
         self._uses.update(gained)
         self._uses.subtract(lost)
         changes: dict[Family, tuple[Elements, Elements]] = {}
@@ -75,7 +81,8 @@ class OverlayFilter:
                 continue
             removed, added = changes.setdefault(family, (_empty_sets(), _empty_sets()))
             if self._uses[element]:
-                added[name][key] = desired[key] = b""
+                desired[key] = b""
+                added[name][key] = b""
             else:
                 removed[name][key] = desired.pop(key)
                 del self._uses[element]
@@ -85,4 +92,4 @@ class OverlayFilter:
 
 
 def _node_elements(addresses: Iterable[bytes]) -> list[_Element]:
-    return [(family_of(address), NODE_PEERS, address) for address in addresses]
+    return [_Element(family_of(address), NODE_PEERS, address) for address in addresses]

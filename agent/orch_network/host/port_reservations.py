@@ -16,7 +16,8 @@ import os
 import socket
 import sys
 from collections.abc import Collection, Iterable
-from itertools import islice, takewhile
+from itertools import islice
+from typing import NamedTuple
 
 from orch_network.addresses import IPV4, IPV6, Family, format_address, parse_address
 
@@ -28,6 +29,15 @@ _IP_FREEBIND = 15  # linux/in.h; it applies to IPv6 sockets too
 _MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 #: These identify the command lines of the proxy, the keeper and orch's HAProxy. Their listeners are not conflicts.
 _OWN_COMMANDS = (b"orch_network.proxy.main", b"orch_agent.ingress.launcher", b"orch-routes.cfg")
+
+
+class _HostSocket(NamedTuple):
+    """A row of a table in /proc/net. The local address and the state are in its hexadecimal notation."""
+
+    address: str
+    port: int
+    state: str
+    inode: str
 
 
 class PortReservations:
@@ -42,7 +52,9 @@ class PortReservations:
         """Reserves a port unless it is already reserved. Returns False if a host program is using it."""
         held = self._sockets.get(key)
         if held is not None:
-            if key[0] or {sock.family for sock in held} == {family.number for family in families}:
+            host_ip, _, _ = key
+            has_same_families = {sock.family for sock in held} == {family.number for family in families}
+            if host_ip or has_same_families:
                 return True
             # The port moved to a network with different families. The proxy may need the one that is released.
             self.release(key)
@@ -60,7 +72,8 @@ class PortReservations:
 
     def probe(self, key: PortKey) -> str:
         """Returns the program that uses a port, or "" if the port is free or already published."""
-        if any(held[1:] == key[1:] for held in self._sockets):
+        is_published_at_any_address = any(held[1:] == key[1:] for held in self._sockets)
+        if is_published_at_any_address:
             return ""
         try:
             sockets = bind_port(key, [IPV4])
@@ -130,6 +143,7 @@ def _bind(sock: socket.socket, host: str, number: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
     sock.bind((host, number))
+    # This socket never listens, so with the option still set, another program could bind the port too.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
 
 
@@ -161,33 +175,40 @@ def _open_files(pid: str) -> Iterable[str]:
 def server_ports(protocol: str) -> dict[int, set[bytes]]:
     """Returns the ports of the TCP or UDP sockets that take packets from anyone, each with its addresses."""
     ports: dict[int, set[bytes]] = {}
-    for address, port, state, _ in _sockets(protocol):
-        if state in (_LISTENING, _UNCONNECTED):
-            ports.setdefault(port, set()).add(_read_address(address))
+    for sock in _sockets(protocol):
+        if sock.state in (_LISTENING, _UNCONNECTED):
+            ports.setdefault(sock.port, set()).add(_read_address(sock.address))
     return ports
 
 
 def _sockets_at(key: PortKey) -> Iterable[str]:
     """Yields the sockets bound to a port, in the format of the links in /proc/PID/fd."""
     host_ip, protocol, number = key
-    for address, port, _, inode in _sockets(protocol):
-        if port == number and (not host_ip or _overlaps(_read_address(address), parse_address(host_ip, "host_ip"))):
-            yield f"socket:[{inode}]"
+    for sock in _sockets(protocol):
+        if sock.port != number:
+            continue
+        if not host_ip or _overlaps(_read_address(sock.address), parse_address(host_ip, "host_ip")):
+            yield f"socket:[{sock.inode}]"
 
 
-def _sockets(protocol: str) -> Iterable[tuple[str, int, str, str]]:
-    """Yields the local address, port, state and inode of each UDP socket or TCP listener in /proc/net."""
+def _sockets(protocol: str) -> Iterable[_HostSocket]:
+    """Yields the UDP sockets or the TCP listeners of both families."""
     for table in (protocol, f"{protocol}6"):
-        try:
-            with open(f"/proc/net/{table}", encoding="ascii") as file:
-                rows = map(str.split, islice(file, 1, None))
-                # Listeners come first, and a busy host has very many connections.
-                sockets = list(takewhile(lambda words: protocol == "udp" or words[3] == _LISTENING, rows))
-        except OSError:
-            continue  # a host without IPv6
-        for words in sockets:
-            address, _, port = words[1].partition(":")
-            yield address, int(port, 16), words[3], words[9]
+        with contextlib.suppress(OSError):  # a host without IPv6
+            yield from _read_sockets(f"/proc/net/{table}", only_listeners=protocol != "udp")
+
+
+def _read_sockets(path: str, *, only_listeners: bool) -> list[_HostSocket]:
+    sockets = []
+    with open(path, encoding="ascii") as file:
+        for line in islice(file, 1, None):
+            columns = line.split()
+            state = columns[3]
+            if only_listeners and state != _LISTENING:
+                break  # listeners come first, and a busy host has very many connections
+            address, _, port = columns[1].partition(":")
+            sockets.append(_HostSocket(address, int(port, 16), state, inode=columns[9]))
+    return sockets
 
 
 def _read_address(text: str) -> bytes:
@@ -199,7 +220,8 @@ def _read_address(text: str) -> bytes:
 def _overlaps(bound: bytes, published: bytes) -> bool:
     if len(bound) != len(published):
         return bound == IPV6.any_address  # such a socket may take IPv4 too
-    return bound == published or not any(bound) or not any(published)
+    wildcard = bytes(len(bound))
+    return bound == published or wildcard in (bound, published)
 
 
 def _describe_process(pid: str) -> str:

@@ -12,6 +12,7 @@ from orch_network.addresses import parse_address
 from orch_network.datapath.router import Router
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded
 from orch_network.host.node import HostNetwork
+from orch_network.host.port_reservations import PortKey
 from orch_network.protocol import PublishedPort
 from orch_network.proxy.config import ProxyConfigWriter, is_fully_proxied
 from orch_network.store import DesiredStateStore
@@ -42,7 +43,7 @@ class PortPublisher:
         find_router: Callable[[str], Router],
         flush_flows: Callable[[], None],
     ) -> None:
-        self.ports: dict[tuple[str, str, int], PublishedPort] = {}
+        self.ports: dict[PortKey, PublishedPort] = {}
         self._store = store
         self._node = node
         self._proxy = proxy
@@ -82,7 +83,7 @@ class PortPublisher:
 
     def set_all(self, ports: tuple[PublishedPort, ...]) -> None:
         """Replaces all published ports."""
-        desired: dict[tuple[str, str, int], PublishedPort] = {}
+        desired: dict[PortKey, PublishedPort] = {}
         by_number: dict[int, list[PublishedPort]] = {}
         for port in ports:
             same_number = by_number.setdefault(port.published, [])
@@ -104,7 +105,7 @@ class PortPublisher:
         self._configure_proxy()
         self._flush_flows()
 
-    def retain(self, keys: tuple[tuple[str, str, int], ...]) -> None:
+    def retain(self, keys: tuple[PortKey, ...]) -> None:
         """Closes all published ports except the given ones."""
         for key in self.ports.keys() - set(keys):
             self.remove(*key)
@@ -118,14 +119,7 @@ class PortPublisher:
             raise NetworkLimitExceeded(
                 f"this node has reached its limit of {limits.MAX_PORTS} published ports; remove some first"
             )
-        if current is not None and replace(port, endpoints=current.endpoints) == current:
-            new = replace(port, endpoints=tuple(set(port.endpoints).difference(current.endpoints)))
-            _check_port(new, (), self._router(port.network_id))
-        else:
-            others = [other for key, other in self.ports.items() if key != port.key]
-            if current is not None and current.network_id == port.network_id:
-                others = []  # a port on several host addresses gets its new target one address at a time
-            _check_port(port, others, self._router(port.network_id))
+        self._check_change(current, port)
         self._store.save(_KIND, _store_key(port), port)
         self.ports[port.key] = port
         router = self._routers[port.network_id]
@@ -139,6 +133,18 @@ class PortPublisher:
         if current is not None and current.network_id != port.network_id:
             self._withdraw(current)  # Do this last, because clients use the old router until the host is updated.
         self._flush_flows()
+
+    def _check_change(self, current: PublishedPort | None, port: PublishedPort) -> None:
+        router = self._router(port.network_id)
+        if current is None or current.network_id != port.network_id:
+            _check_port(port, [other for key, other in self.ports.items() if key != port.key], router)
+        elif replace(port, endpoints=current.endpoints) == current:
+            # Only the endpoints change, and the known ones have been checked.
+            new_endpoints = tuple(set(port.endpoints).difference(current.endpoints))
+            _check_port(replace(port, endpoints=new_endpoints), (), router)
+        else:
+            # A port on several host addresses gets its new target one address at a time, so the others may differ.
+            _check_port(port, (), router)
 
     def _is_fully_proxied(self, port: PublishedPort) -> bool:
         return is_fully_proxied(port, self._routers[port.network_id].families)
@@ -175,12 +181,10 @@ def _check_port(port: PublishedPort, others: Iterable[PublishedPort], router: Ro
         if router.state_for(parse_address(address, "endpoint")) is None:
             raise InvalidRequest(f"port {_describe(port)}: endpoint {address} is not in {router.subnets}")
     for other in others:
-        same = (other.protocol, other.published, other.network_id) == (
-            port.protocol,
-            port.published,
-            port.network_id,
-        )
-        if same and (other.target, other.service_id) != (port.target, port.service_id):
+        is_same_port = (other.protocol, other.published) == (port.protocol, port.published)
+        if not is_same_port or other.network_id != port.network_id:
+            continue
+        if (other.target, other.service_id) != (port.target, port.service_id):
             raise Conflict(
                 f"port {_describe(port)} targets {port.service_id}:{port.target}, but on another host address "
                 f"it targets {other.service_id}:{other.target}; a port can have only one target per network, "

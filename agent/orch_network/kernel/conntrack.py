@@ -25,10 +25,11 @@ _TRANSLATED = 1 << 4 | 1 << 5  # IPS_NAT_MASK
 _PACKETS = 1  # CTA_COUNTERS_PACKETS
 _UDP = bytes((17,))
 _FILTER, _FILTER_ORIG_FLAGS, _FILTER_BY_PROTOCOL = 25, 1, 1 << 3
-#: Finds the ports of an entry without parsing it. Other bytes can match too.
+_SOURCE_PORT_HEADER = attribute(_PROTO_SOURCE, bytes(2))[:4]
+_DESTINATION_PORT_HEADER = attribute(_PROTO_DESTINATION, bytes(2))[:4]
+#: Finds the ports of an entry without parsing it: the two bytes after such a header. Other bytes can match too.
 _PORTS = re.compile(
-    b"(?:%b|%b)(?=(..))" % tuple(re.escape(attribute(kind, b"..")[:4]) for kind in (_PROTO_SOURCE, _PROTO_DESTINATION)),
-    re.DOTALL,
+    b"(?:%b|%b)(?=(..))" % (re.escape(_SOURCE_PORT_HEADER), re.escape(_DESTINATION_PORT_HEADER)), re.DOTALL
 )
 _GET_STATISTICS, _ENTRIES = (1 << 8) | 5, 1
 
@@ -47,7 +48,8 @@ class Direction:
     def read(cls, data: bytes, family: Family) -> Direction:
         """Parses a conntrack tuple."""
         parts = parse_attributes(data)
-        address, protocol = parse_attributes(parts.get(_TUPLE_IP, b"")), parse_attributes(parts.get(_TUPLE_PROTO, b""))
+        address = parse_attributes(parts.get(_TUPLE_IP, b""))
+        protocol = parse_attributes(parts.get(_TUPLE_PROTO, b""))
         return cls(
             address.get(_IP_SOURCE[family], b""),
             address.get(_IP_DESTINATION[family], b""),
@@ -117,7 +119,6 @@ def flush_flows(
             packet instead of waiting 15 minutes for a timeout.
         spare_unanswered: Whether to keep UDP flows that are waiting for a reply, which would otherwise be lost.
     """
-    header = struct.pack(">BBH", family.number, 0, 0)
     addresses = tuple({*backends, *removed})
     result = FlushResult()
     deletions: list[Request] = []
@@ -127,17 +128,19 @@ def flush_flows(
             continue
         entry = parse_attributes(body, 4)
         original, reply = (Direction.read(entry.get(kind, b""), family) for kind in _DIRECTIONS)
-        is_gone = reply.source in removed or original.source in removed
-        answered = int.from_bytes(entry.get(_STATUS, b""), "big") & _SEEN_REPLY
+        is_answered = bool(_status(entry) & _SEEN_REPLY)
         # A flow that is addressed directly to the backend, by a task or another node, cannot be rebalanced.
         is_balanced = reply.source in backends and original.destination != reply.source
-        if is_gone or (is_balanced and (original.protocol == _UDP or not answered)):
-            if spare_unanswered and answered and not is_gone and _awaits_reply(entry):
-                result.spared += 1
-                continue
-            deletions.append(_deletion(header, nested(_TUPLE_ORIG, entry[_TUPLE_ORIG]), entry.get(_ID, b"")))
-        if is_gone:
+        can_move = original.protocol == _UDP or not is_answered
+        if reply.source in removed or original.source in removed:
+            deletions.append(_delete_entry(family, entry))
             result.directions += (original, reply)
+        elif is_balanced and can_move:
+            may_be_spared = spare_unanswered and is_answered
+            if may_be_spared and _awaits_reply(entry):
+                result.spared += 1
+            else:
+                deletions.append(_delete_entry(family, entry))
     netlink.execute(deletions)
     result.count = len(deletions)
     return result
@@ -145,16 +148,14 @@ def flush_flows(
 
 def flush_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable[[Direction], bool]) -> None:
     """Deletes unanswered, untranslated entries whose original direction satisfies ``matches``."""
-    header = struct.pack(">BBH", family.number, 0, 0)
-    entries = (parse_attributes(body, 4) for body in _list(netlink, family))
-    netlink.execute(
-        [
-            _deletion(header, nested(_TUPLE_ORIG, entry[_TUPLE_ORIG]), entry.get(_ID, b""))
-            for entry in entries
-            if not int.from_bytes(entry.get(_STATUS, b""), "big") & (_SEEN_REPLY | _TRANSLATED)
-            and matches(Direction.read(entry[_TUPLE_ORIG], family))
-        ]
-    )
+    deletions = []
+    for body in _list(netlink, family):
+        entry = parse_attributes(body, 4)
+        if _status(entry) & (_SEEN_REPLY | _TRANSLATED):
+            continue
+        if matches(Direction.read(entry[_TUPLE_ORIG], family)):
+            deletions.append(_delete_entry(family, entry))
+    netlink.execute(deletions)
 
 
 def flush_udp(
@@ -174,7 +175,6 @@ def flush_udp(
     Returns:
         The number of deleted entries.
     """
-    header = struct.pack(">BBH", family.number, 0, 0)
     encoded = {port.to_bytes(2, "big") for port in ports or ()}
     deletions = []
     for body in _list(netlink, family, _UDP):
@@ -184,7 +184,7 @@ def flush_udp(
         entry = parse_attributes(body, 4)
         original, reply = (Direction.read(entry.get(kind, b""), family) for kind in _DIRECTIONS)
         if original.protocol == _UDP and is_stale(original, reply):
-            deletions.append(_deletion(header, nested(_TUPLE_ORIG, entry[_TUPLE_ORIG]), entry.get(_ID, b"")))
+            deletions.append(_delete_entry(family, entry))
     netlink.execute(deletions)
     return len(deletions)
 
@@ -206,16 +206,26 @@ def flush_uplink_flows(
     ``through`` has the router's uplink addresses. Reversing a tuple that is addressed to one identifies the host's
     entry, for both inbound and outbound connections.
     """
-    header = struct.pack(">BBH", family.number, 0, 0)
     netlink.execute(
         [
-            _deletion(header, nested(_TUPLE_ORIG, direction.opposite(family)))
+            _delete_flow(family, direction.opposite(family))
             for direction in directions
             if direction.destination in through and direction.source_port
         ]
     )
 
 
-def _deletion(header: bytes, flow: bytes, number: bytes = b"") -> Request:
-    selector = header + flow + (attribute(_ID, number) if number else b"")
+def _status(entry: dict[int, bytes]) -> int:
+    return int.from_bytes(entry.get(_STATUS, b""), "big")
+
+
+def _delete_entry(family: Family, entry: dict[int, bytes]) -> Request:
+    return _delete_flow(family, entry[_TUPLE_ORIG], entry.get(_ID, b""))
+
+
+def _delete_flow(family: Family, flow: bytes, entry_id: bytes = b"") -> Request:
+    """Builds a deletion. With an ID, it spares a newer entry that has the same addresses and ports."""
+    selector = struct.pack(">BBH", family.number, 0, 0) + nested(_TUPLE_ORIG, flow)
+    if entry_id:
+        selector += attribute(_ID, entry_id)
     return Request("delete a tracked connection", _DELETE, 0, selector, frozenset({errno.ENOENT}))

@@ -13,6 +13,7 @@ import socket
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from orch_kernel import KernelError
 from orch_kernel.buffers import enlarge_buffers
@@ -99,6 +100,13 @@ class Request:
     tolerated: frozenset[int] = field(default=frozenset())
 
 
+class _Message(NamedTuple):
+    kind: int
+    flags: int
+    sequence: int
+    body: bytes
+
+
 class NetlinkSocket:
     """A netlink socket, tied to the namespace in which it was created."""
 
@@ -126,24 +134,35 @@ class NetlinkSocket:
         """Encodes a request. Returns its sequence number and its bytes."""
         self._sequence = (self._sequence + 1) & 0x7FFFFFFF
         flags = request.flags | NLM_F_REQUEST | (NLM_F_ACK if acknowledge else 0)
-        header = _HEADER.pack(16 + len(request.body), request.kind, flags, self._sequence, 0)
+        header = _HEADER.pack(_HEADER.size + len(request.body), request.kind, flags, self._sequence, 0)
         return self._sequence, header + request.body + _PADDING[len(request.body) & 3]
 
     def execute(self, requests: Sequence[Request]) -> None:
         """Executes all requests in order, and then raises the first error, if any."""
-        failure: KernelError | None = None
+        failures: list[KernelError] = []
         for start in range(0, len(requests), _REQUESTS_PER_SEND):
-            chunk = requests[start : start + _REQUESTS_PER_SEND]
-            framed = [self.frame(request) for request in chunk]
-            pending = {sequence: request for (sequence, _), request in zip(framed, chunk, strict=True)}
-            self.send(b"".join(data for _, data in framed), chunk[0].description)
-            while pending:
-                for sequence, number, detail in self.read_acknowledgements(next(iter(pending.values())).description):
-                    request = pending.pop(sequence, None)
-                    if request is not None and number and number not in request.tolerated and failure is None:
-                        failure = KernelError(request.description, number, reason=detail)
-        if failure is not None:
-            raise failure
+            failures += self._execute_at_once(requests[start : start + _REQUESTS_PER_SEND])
+        if failures:
+            raise failures[0]
+
+    def _execute_at_once(self, requests: Sequence[Request]) -> list[KernelError]:
+        pending = {}
+        messages = []
+        for request in requests:
+            sequence, message = self.frame(request)
+            pending[sequence] = request
+            messages.append(message)
+        self.send(b"".join(messages), requests[0].description)
+        failures = []
+        while pending:
+            oldest = next(iter(pending.values()))
+            for sequence, number, detail in self.read_acknowledgements(oldest.description):
+                if sequence not in pending:
+                    continue  # the response to an abandoned request
+                request = pending.pop(sequence)
+                if number and number not in request.tolerated:
+                    failures.append(KernelError(request.description, number, reason=detail))
+        return failures
 
     def send(self, data: bytes, description: str) -> None:
         """Sends encoded messages to the kernel."""
@@ -168,7 +187,7 @@ class NetlinkSocket:
         except OSError:
             return
 
-    def _receive(self, description: str) -> list[tuple[int, int, int, bytes]]:
+    def _receive(self, description: str) -> list[_Message]:
         try:
             size = self._socket.recv_into(_receive_buffer, 0, socket.MSG_DONTWAIT)
         except BlockingIOError as failure:
@@ -177,11 +196,13 @@ class NetlinkSocket:
             raise KernelError(description, failure.errno or errno.EIO) from failure
         messages = []
         offset = 0
-        while offset + 16 <= size:
+        while offset + _HEADER.size <= size:
             length, kind, flags, sequence, _port = _HEADER.unpack_from(_receive_buffer, offset)
-            if length < 16:
+            if length < _HEADER.size:
                 break
-            messages.append((kind, flags, sequence, bytes(_receive_buffer[offset + 16 : offset + length])))
+            messages.append(
+                _Message(kind, flags, sequence, bytes(_receive_buffer[offset + _HEADER.size : offset + length]))
+            )
             offset += (length + 3) & ~3
         return messages
 
@@ -232,10 +253,11 @@ class NetlinkSocket:
 
 
 def _acknowledgement(flags: int, body: bytes) -> tuple[int, str]:
+    """Parses a negated errno, the echo of the request (only its header if capped) and an optional explanation."""
     (number,) = struct.unpack_from("=i", body)
     detail = ""
     if flags & _NLM_F_ACK_TLVS:
-        offset = 20
+        offset = 4 + _HEADER.size
         if not flags & _NLM_F_CAPPED:
             (original_length,) = struct.unpack_from("=I", body, 4)
             offset = 4 + ((original_length + 3) & ~3)

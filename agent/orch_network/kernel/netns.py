@@ -127,7 +127,7 @@ def release(path: str) -> None:
                 return
             if failure.number != errno.EINVAL:
                 raise
-            break
+            break  # nothing is mounted there any more
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import struct
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from orch_kernel import KernelError
 from orch_network.addresses import IPV4, IPV6, Family, family_of, format_address
@@ -193,7 +194,7 @@ def _route_body(route: Route) -> bytes:
     direct = route.kind == RTN_UNICAST and not route.gateway
     scope = RT_SCOPE_LINK if direct else RT_SCOPE_UNIVERSE
     flags = RTNH_F_ONLINK if route.gateway else 0
-    table = route.table if route.table < 256 else 0
+    table = route.table if route.table < 256 else 0  # the header has one byte for it, and RTA_TABLE four
     family = family_of(route.destination).number
     body = _ROUTE.pack(family, route.prefix_length, 0, 0, table, RTPROT_ORCH, scope, route.kind, flags)
     body += attribute(RTA_DST, route.destination) if route.prefix_length else b""
@@ -223,9 +224,8 @@ def replace_neighbour(neighbour: Neighbour) -> Request:
 
 def delete_neighbour(neighbour: Neighbour) -> Request:
     """Builds a request that deletes a neighbour entry if it exists."""
-    body = _NEIGHBOUR.pack(family_of(neighbour.address).number, neighbour.link, 0, 0, 0) + attribute(
-        NDA_DST, neighbour.address
-    )
+    body = _NEIGHBOUR.pack(family_of(neighbour.address).number, neighbour.link, 0, 0, 0)
+    body += attribute(NDA_DST, neighbour.address)
     return Request(f"delete neighbour {format_address(neighbour.address)}", RTM_DELNEIGH, 0, body, GONE)
 
 
@@ -294,11 +294,19 @@ def list_addresses(family: Family = IPV4) -> Request:
     return Request("list addresses", RTM_GETADDR, 0, _IFADDR.pack(family.number, 0, 0, 0, 0))
 
 
-def read_address(body: bytes) -> tuple[int, bytes, int]:
-    """Parses an address message into (link index, address, prefix length)."""
+class LinkAddress(NamedTuple):
+    """An address on the link with index ``link``."""
+
+    link: int
+    address: bytes
+    prefix_length: int
+
+
+def read_address(body: bytes) -> LinkAddress:
+    """Parses an address message."""
     _family, prefix_length, _flags, _scope, index = _IFADDR.unpack_from(body)
     attributes = parse_attributes(body, _IFADDR.size)
-    return index, attributes.get(IFA_LOCAL, attributes.get(IFA_ADDRESS, b"")), prefix_length
+    return LinkAddress(index, attributes.get(IFA_LOCAL, attributes.get(IFA_ADDRESS, b"")), prefix_length)
 
 
 def list_routes(family: Family = IPV4) -> Request:
@@ -323,7 +331,9 @@ def read_destination(body: bytes) -> tuple[bytes, int] | None:
     Returns None for default and cached routes.
     """
     family, prefix_length, *_, flags = _ROUTE.unpack_from(body)
-    if family not in (IPV4.number, IPV6.number) or not prefix_length or flags & RTM_F_CLONED:
+    if family not in (IPV4.number, IPV6.number):
+        return None
+    if not prefix_length or flags & RTM_F_CLONED:
         return None
     return parse_attributes(body, _ROUTE.size)[RTA_DST], prefix_length
 

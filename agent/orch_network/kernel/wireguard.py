@@ -147,11 +147,15 @@ def _peer(peer: WireGuardPeer, port: int) -> bytes:
 def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
     """Reads a device's state. The kernel splits a long peer list across several messages."""
     query = Request(f"read device {name}", family, 0, _GENERIC_HEADER.pack(_GET_DEVICE, 1) + text(_IFNAME, name))
-    key, port, addresses, silent = b"", 0, dict[bytes, bytes](), set[bytes]()
+    key = b""
+    port = 0
+    addresses: dict[bytes, bytes] = {}  # by public key
+    silent: set[bytes] = set()
     for body in link.dump(query):
         attributes = parse_attributes(body, _GENERIC_HEADER.size)
         key = attributes.get(_PUBLIC_KEY, key)
-        port = _U16.unpack(attributes[_LISTEN_PORT])[0] if _LISTEN_PORT in attributes else port
+        if _LISTEN_PORT in attributes:
+            (port,) = _U16.unpack(attributes[_LISTEN_PORT])
         for _, peer in iterate_attributes(attributes.get(_PEERS, b"")):
             fields = parse_attributes(peer)
             addresses.setdefault(fields[_PEER_KEY], b"")
@@ -159,5 +163,5 @@ def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
                 silent.add(fields[_PEER_KEY])
             for _, allowed in iterate_attributes(fields.get(_PEER_ALLOWED, b"")):
                 addresses[fields[_PEER_KEY]] = parse_attributes(allowed).get(_ALLOWED_ADDRESS, b"")
-    peers = frozenset(WireGuardPeer(address, entry) for entry, address in addresses.items())
+    peers = frozenset(WireGuardPeer(address, peer_key) for peer_key, address in addresses.items())
     return Device(key, port, peers, frozenset(peer for peer in peers if peer.key in silent))

@@ -48,8 +48,9 @@ from orch_network.datapath.uplink import Uplink
 from orch_network.dns.server import DnsServer, DnsView
 from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded, UnknownObject
-from orch_network.host.node import HostNetwork, free_uplink, uplink_name
+from orch_network.host.node import HostNetwork
 from orch_network.host.publishing import PortPublisher
+from orch_network.host.uplinks import free_uplink, uplink_name
 from orch_network.kernel import netns, vxlan
 from orch_network.kernel.netlink import NetlinkSocket
 from orch_network.protocol import Network, Task, TaskAddress

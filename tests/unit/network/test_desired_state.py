@@ -20,7 +20,7 @@ from orch_network.datapath.tables import change_elements
 from orch_network.datapath.task_link import link_name
 from orch_network.datapath.uplink import Uplink
 from orch_network.errors import Conflict, InvalidRequest, NetworkError
-from orch_network.host.node import free_uplink, uplink_name
+from orch_network.host.uplinks import free_uplink, uplink_name
 from orch_network.kernel.nftables import NftBatch
 from orch_network.netd import parse_options
 from orch_network.protocol import Endpoint, Network, PublishedPort, Service, Task, TaskAddress, to_json

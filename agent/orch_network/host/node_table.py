@@ -1,0 +1,272 @@
+"""Keeps the node's table of one address family up to date, and the flows that depend on it.
+
+NAT rules see only a flow's first packet. A UDP flow never closes, so a steady sender would keep its old translation
+after a port is opened, closed or moved. The table therefore notes such ports, and then deletes their stale flows.
+
+Published ports are the elements of two maps. Two sets are derived from those, for `rules.source_ports`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+
+from orch_kernel import KernelError
+from orch_network import limits
+from orch_network.addresses import Family, Subnet, family_of, parse_address
+from orch_network.datapath.router import Router
+from orch_network.datapath.rules.node import node_ruleset
+from orch_network.datapath.rules.sets import (
+    NODE_DATA_PATH_PORTS,
+    NODE_HOST_PORTS,
+    NODE_PUBLISHED,
+    NODE_PUBLISHED_AT,
+    NODE_PUBLISHED_PORTS,
+    NODE_PUBLISHERS,
+    port_of,
+    port_words,
+    port_words_of,
+)
+from orch_network.datapath.rules.source_ports import spare_ports
+from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
+from orch_network.datapath.uplink import is_uplink_address
+from orch_network.host.firewall_warnings import lost_user_rules
+from orch_network.host.forwarding import HostForwarding
+from orch_network.host.overlay_filter import Elements
+from orch_network.host.port_reservations import server_ports
+from orch_network.kernel import conntrack
+from orch_network.kernel.nftables import Nftables
+from orch_network.protocol import PublishedPort
+
+_LOOPBACK = Subnet(b"\x7f\0\0\0", 8)
+
+
+class NodeTable:
+    """The node's ``orch`` table for one address family, including its published ports.
+
+    ``sets`` is a live view of the desired elements of its other sets.
+    """
+
+    def __init__(self, nftables: Nftables, sets: Elements, forwarding: HostForwarding) -> None:
+        self._nftables = nftables
+        self._sets = sets
+        self._family = nftables.family
+        self._forwarding = forwarding
+        self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
+        #: How many elements of the maps need each element of the sets of ports.
+        self._port_uses = _count_ports({})
+        #: UDP ports that were opened, closed or moved since their flows were last examined.
+        self._redirected_ports: set[int] = set()
+        #: Whether UDP flows may have missed a change of any port, because of a restart, a repair or a new data path.
+        self._doubts_all_ports = True
+        self._spare_ports = spare_ports(())
+        self._host_ports: set[int] = set()
+        self._had_user_rules = False
+        #: Whether the operator's chain was deleted with its rules, and has been empty since.
+        self.has_lost_user_rules = False
+
+    def _map_key(self, port: PublishedPort) -> tuple[str, bytes] | None:
+        """Returns the map and key for a port, or None if it is published only in the other family."""
+        words = port_words(port.protocol, port.published)
+        if not port.host_ip:
+            return NODE_PUBLISHED, words
+        address = parse_address(port.host_ip, "host_ip")
+        if family_of(address) is not self._family:
+            return None
+        if address == self._family.any_address:
+            return NODE_PUBLISHED, words
+        return NODE_PUBLISHED_AT, address + words
+
+    def _port_elements(self, port: PublishedPort, router: Router) -> dict[str, dict[bytes, bytes]]:
+        """Returns a port's map element, unless its network lacks this family or the proxy handles the port."""
+        map_key = self._map_key(port)
+        if map_key is None:
+            return {}
+        if port.proxy_protocol or self._family not in router.families:
+            return {}
+        set_name, key = map_key
+        return {set_name: {key: router.uplink.router_address(self._family)}}
+
+    def publish(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
+        """Replaces all published ports."""
+        before = self._elements
+        self._elements = _empty_maps()
+        self.add_desired(ports, routers)
+        self._change(before, self._elements)
+
+    def publish_port(self, port: PublishedPort, router: Router) -> None:
+        """Adds or replaces a published port."""
+        changes = self._port_elements(port, router)
+        if not changes:
+            self.unpublish_port(port)  # the port's previous network may have had this family
+        for set_name, desired in changes.items():
+            elements = self._elements[set_name]
+            before = {key: elements[key] for key in desired if key in elements}
+            elements.update(desired)
+            self._change({set_name: before}, {set_name: desired})
+
+    def unpublish_port(self, port: PublishedPort) -> None:
+        """Removes a published port."""
+        map_key = self._map_key(port)
+        if map_key is None:
+            return
+        set_name, key = map_key
+        data = self._elements[set_name].pop(key, None)
+        if data is not None:
+            self._change({set_name: {key: data}}, {set_name: {}})
+
+    def add_desired(self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]) -> None:
+        """Adds ports to the desired state. The next ``repair`` applies them."""
+        for port in ports:
+            for set_name, desired in self._port_elements(port, routers[port.network_id]).items():
+                self._elements[set_name].update(desired)
+
+    def _change(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
+        """Commits a change of the maps, together with the change of the sets that are derived from them."""
+        for set_name, elements in after.items():
+            for key, _ in before[set_name].items() ^ elements.items():
+                number = port_of(key)
+                if port_words_of(key) == port_words("udp", number):
+                    self._redirected_ports.add(number)
+        lost, gained = _count_ports(before), _count_ports(after)
+        before, after = dict(before), dict(after)
+        for set_name, uses in self._port_uses.items():
+            changed = lost[set_name].keys() | gained[set_name].keys()
+            before[set_name] = {port: b"" for port in changed if uses[port]}
+            uses.subtract(lost[set_name])
+            uses.update(gained[set_name])
+            after[set_name] = {port: b"" for port in changed if uses[port]}
+        self.commit(before, after)
+
+    def commit(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
+        """Applies a change of the desired elements to the kernel."""
+        if after.get(NODE_DATA_PATH_PORTS):
+            self._doubts_all_ports = True
+        batch = self._nftables.batch("change the node's sets")
+        for set_name, elements in after.items():
+            change_elements(batch, set_name, before[set_name], elements)
+        try:
+            self._nftables.commit(batch)
+        except KernelError:
+            self.repair()  # after a firewall reload, the kernel lacks what the change builds on
+
+    def repair(self) -> list[tuple[str, str]]:
+        """Repairs the table. Returns the repairs as (kind, detail)."""
+        repairs = self._check_user_rules()
+        self._port_uses = _count_ports(self._elements)
+        self._spare_ports = self._choose_spare_ports()
+        is_restricted = self._forwarding.is_restricted(self._family)
+        ruleset = node_ruleset(self._family, only_own_links=is_restricted, spare=self._spare_ports)
+        repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
+        ports = {set_name: dict.fromkeys(uses, b"") for set_name, uses in self._port_uses.items()}
+        desired = {**self._elements, **ports, **self._sets}
+        repairs += [("node-elements", text) for text in repair_elements(self._nftables, desired)]
+        if repairs:
+            # NAT rules only see a flow's first packet, so flows that started without them would never recover.
+            conntrack.flush_untranslated(self._nftables.netlink, self._family, self._needs_translation)
+            self._doubts_all_ports = True
+            self._host_ports.clear()
+        self.guard_host_ports()
+        return repairs
+
+    def guard_host_ports(self) -> None:
+        """Keeps tasks from the ports of the host's servers, whose clients' packets they would get as replies."""
+        ports = {port for port, bound in server_ports("udp").items() if not self._has_sole_publisher(port, bound)}
+        keys = [port_words("udp", port) for port in ports] + [port_words("tcp", port) for port in server_ports("tcp")]
+        repair_elements(self._nftables, {NODE_HOST_PORTS: dict.fromkeys(keys, b"")})
+
+        def is_stale(original: conntrack.Direction, reply: conntrack.Direction) -> bool:
+            is_masqueraded_task = is_uplink_address(original.source) and reply.destination != original.source
+            return is_masqueraded_task and reply.port in ports
+
+        if added := ports - self._host_ports:
+            conntrack.flush_udp(self._nftables.netlink, self._family, added, is_stale)
+        self._host_ports = ports
+
+    def _choose_spare_ports(self) -> range:
+        return spare_ports(self._port_uses[NODE_PUBLISHED_PORTS].elements())
+
+    def _has_sole_publisher(self, port: int, bound: Iterable[bytes]) -> bool:
+        """Returns whether one network publishes a UDP port at all addresses of this family where it is bound."""
+        words = port_words("udp", port)
+        if words in self._elements[NODE_PUBLISHED]:
+            return True
+        at_address = self._elements[NODE_PUBLISHED_AT]
+        routers = {at_address.get(address + words) for address in bound if family_of(address) is self._family}
+        return len(routers) == 1 and None not in routers
+
+    def _check_user_rules(self) -> list[tuple[str, str]]:
+        """Notices that a firewall reload has deleted the operator's rules. It may mean to, so they stay deleted."""
+        had_rules = self._had_user_rules
+        self._had_user_rules = limits.USER_CHAIN in self._nftables.rule_comments(limits.TABLE)
+        if self._had_user_rules:
+            self.has_lost_user_rules = False
+        elif had_rules and limits.USER_CHAIN not in self._nftables.chains(limits.TABLE):
+            self.has_lost_user_rules = True
+            return [("user-rules", ": ".join(lost_user_rules(self._family)))]
+        return []
+
+    def flush_redirected_flows(self, local_addresses: Callable[[Family], Collection[bytes]]) -> int:
+        """Deletes the UDP flows that no longer lead where their port does, and returns their number."""
+        if self._spare_ports != self._choose_spare_ports():
+            self.repair()
+        if not self._doubts_all_ports and not self._redirected_ports:
+            return 0
+        ports = None if self._doubts_all_ports else self._redirected_ports
+        self.guard_host_ports()
+        is_stale = partial(self._is_redirected, local_addresses(self._family))
+        count = conntrack.flush_udp(self._nftables.netlink, self._family, ports, is_stale)
+        self._redirected_ports.clear()
+        self._doubts_all_ports = False
+        return count
+
+    def _is_redirected(
+        self, local: Collection[bytes], original: conntrack.Direction, reply: conntrack.Direction
+    ) -> bool:
+        """Returns whether a UDP flow would be translated differently if it began now. ``local`` are our addresses."""
+        uses_data_path_port = port_words("udp", reply.port) in self._sets[NODE_DATA_PATH_PORTS]
+        if uses_data_path_port and is_uplink_address(original.source):
+            return True  # a task sent from this port before the nodes used it
+        source_port = int.from_bytes(original.source_port, "big")
+        got_another_port = source_port != reply.port
+        is_publisher = self._port_uses[NODE_PUBLISHERS][original.source + port_words("udp", source_port)] > 0
+        is_new_publisher = is_publisher and source_port in self._redirected_ports
+        if is_new_publisher and got_another_port:
+            return True  # a server sent before its port was published
+        if router := self._router_of(original, local):
+            return reply.source != router
+        if router := self._router_of(reply, local):
+            # The port's previous user sent first, so its peer's datagrams are replies.
+            was_remapped = original.source in local and got_another_port  # by the kernel, after a collision
+            return original.source != router and not was_remapped
+        # The port is not published, so the flow must not be translated to a router any more.
+        return reply.source != original.destination and is_uplink_address(reply.source)
+
+    def _router_of(self, flow: conntrack.Direction, local: Collection[bytes]) -> bytes | None:
+        """Returns the address of the router that publishes a UDP flow's destination, if any."""
+        if flow.destination not in local and flow.destination not in _LOOPBACK:
+            return None
+        return self._router_at(flow.destination, port_words("udp", flow.port))
+
+    def _router_at(self, address: bytes, port: bytes) -> bytes | None:
+        at_all_addresses = self._elements[NODE_PUBLISHED].get(port)
+        return self._elements[NODE_PUBLISHED_AT].get(address + port, at_all_addresses)
+
+    def _needs_translation(self, flow: conntrack.Direction) -> bool:
+        port = flow.protocol.ljust(4, b"\0") + flow.destination_port.ljust(4, b"\0")
+        is_published = self._router_at(flow.destination, port) is not None
+        return is_published or is_uplink_address(flow.source)
+
+
+def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> dict[str, Counter[bytes]]:
+    """Counts the elements that the maps need in each set of ports."""
+    ports = [(router, port_words_of(key)) for elements in maps.values() for key, router in elements.items()]
+    return {
+        NODE_PUBLISHED_PORTS: Counter(port for _, port in ports),
+        NODE_PUBLISHERS: Counter(router + port for router, port in ports),
+    }
+
+
+def _empty_maps() -> dict[str, dict[bytes, bytes]]:
+    return {NODE_PUBLISHED: {}, NODE_PUBLISHED_AT: {}}
