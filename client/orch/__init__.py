@@ -44,6 +44,7 @@ from orch._tasks.stats import StatsSample
 from orch._teams import Teams
 from orch._usage import Usage, UsageCurve
 from orch._volumes import Volumes
+from orch._watched_copy import WatchedChange, WatchedCopy
 from orch_compose.loaded_stack import LoadedStack
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
@@ -156,6 +157,8 @@ __all__ = [
     "UsageCurve",
     "UserRole",
     "Volumes",
+    "WatchedChange",
+    "WatchedCopy",
     "WriteResult",
     "build_locally",
     "check_stack",

@@ -13,6 +13,7 @@ from orch._connection.reconnect import resuming, retrying
 from orch._datastore import Datastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
 from orch._status import explain_reference, find_status, read_snapshot, with_autoscaling
+from orch._watched_copy import WatchedCopy
 from orch_model.status.explanation import Explanation
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.snapshot import Snapshot
@@ -299,8 +300,7 @@ class ClusterHandle:
         Raises:
             Unavailable: the manager has gone, or the changes were not read fast enough. Start a new watch.
         """
-        numbers = [ObjectKind.Value(f"OBJECT_KIND_{kind.upper()}") for kind in kinds]
-        request = control.WatchRequest(kinds=numbers, brief=brief, stale=stale, batched=True)
+        request = _watch_request(kinds, brief=brief, stale=stale)
         with rpc_errors("watch the cluster"):
             async with closing_call(self._connection.control.Watch(request)) as events:
                 async for event in events:
@@ -308,6 +308,11 @@ class ClusterHandle:
                         yield control.WatchEvent(action=event.action, object=item, index=event.index)
                     if not event.objects:
                         yield event
+
+    def watched_copy(self, *kinds: str, brief: bool = False, stale: bool = False) -> WatchedCopy:
+        """Returns a local copy of the objects that `watch` selects. It reconnects for as long as it takes."""
+        request = _watch_request(kinds, brief=brief, stale=stale)
+        return WatchedCopy(self._connection, request, "watch the cluster", gives_up=False)
 
     async def events(
         self,
@@ -405,3 +410,8 @@ class ClusterHandle:
         request = control.ReportRefusalRequest(action=action, object=subject, reason=reason)
         with rpc_errors("record a denial"):
             await self._connection.control.ReportRefusal(request)
+
+
+def _watch_request(kinds: Iterable[str], *, brief: bool, stale: bool) -> control.WatchRequest:
+    numbers = [ObjectKind.Value(f"OBJECT_KIND_{kind.upper()}") for kind in kinds]
+    return control.WatchRequest(kinds=numbers, brief=brief, stale=stale, batched=True)

@@ -28,9 +28,11 @@ class Outage:
 
     Args:
         cause: the error that started the outage.
+        gives_up: whether there is a deadline.
     """
 
-    def __init__(self, cause: OrchError) -> None:
+    def __init__(self, cause: OrchError, *, gives_up: bool = True) -> None:
+        self._gives_up = gives_up
         self.cause: Final = cause
         self._started_s = time.monotonic()
         self._pause_s = _FIRST_PAUSE_S
@@ -51,7 +53,7 @@ class Outage:
         Raises:
             Unavailable: the outage has lasted too long.
         """
-        if time.monotonic() - self._started_s >= RECONNECT_S:
+        if self._gives_up and time.monotonic() - self._started_s >= RECONNECT_S:
             raise self.failure()
         await asyncio.sleep(self._pause_s)
         self._pause_s = min(2 * self._pause_s, _LAST_PAUSE_S)

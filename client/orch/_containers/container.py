@@ -6,14 +6,15 @@ See docs/decisions/0041-standalone-containers.md.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Literal
 
-from orch._connection.connection import Connection, closing_call
+from orch._connection.connection import Connection
 from orch._nodes import Nodes
 from orch._objects import as_filters
 from orch._services import Services
+from orch._watched_copy import WatchedChange, WatchedCopy
 from orch_docker.container_state import exit_code, has_ended, is_restarting, is_running
 from orch_docker.standalone import FOREVER_MS
 from orch_model.services.container_settings import signal_number
@@ -29,6 +30,8 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unava
 #: Docker's exit code for failures that are not caused by the command itself.
 _EXIT_NOT_RUN: Final = 125
 _KEPT_RUNS: Final = 16
+#: How long a change may take to show before its node is suspected.
+PATIENCE_S: Final = defaults.RPC_TIMEOUT_MS / 1000
 
 
 class ContainerNotStartedError(FailedPrecondition):
@@ -51,13 +54,11 @@ class Container:
     Starting and stopping raise `Unavailable` if its node is down.
     """
 
-    def __init__(self, connection: Connection, container_id: str, events: AsyncGenerator[control.WatchEvent]) -> None:
+    def __init__(self, connection: Connection, container_id: str, copy: WatchedCopy) -> None:
         self._connection = connection
-        self._events = events
-        self._next_event: asyncio.Future[control.WatchEvent | None] | None = None
+        self._copy = copy
         #: The latest runs by ID. Those that have ended stay after their deletion, so that no exit code is missed.
         self._tasks: dict[str, Task] = {}
-        self._is_loaded = False
         #: The container's full ID.
         self.id = container_id
         #: The stored object: a service that runs at most one task.
@@ -105,53 +106,55 @@ class Container:
         await self.wait_until(conditions[condition])
         return _exit_code_of(ended()[-1]) if ended() else 0
 
-    async def wait_until(self, condition: Callable[[], object]) -> None:
-        """Follows changes until the condition holds or the container has been removed.
+    async def wait_until(self, condition: Callable[[], object], *, timeout_s: float | None = None) -> bool:
+        """Follows changes until the condition holds or the container has been removed. Returns False at the time limit.
 
         Raises:
-            Unavailable: the manager ended the watch.
+            Unavailable: contact with the managers was not restored in time, or the end of a run was missed.
         """
-        while not (self.is_removed or condition()):
-            with rpc_errors("watch the container"):
-                # Shielded, because a timeout would otherwise cancel the whole watch.
-                self._next_event = self._next_event or asyncio.ensure_future(anext(self._events, None))
-                event = await asyncio.shield(self._next_event)
-                self._next_event = None
-            if event is None:
-                raise Unavailable("cannot watch the container", "the manager ended the watch", "try again")
-            self._apply(event)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not (self.is_removed or condition()):
+                    await self._advance()
+                return True
+        while not self._copy.is_live:  # The caller would blame the node for what an outage has hidden.
+            await self._advance()
+        return self.is_removed or bool(condition())
+
+    async def _advance(self) -> None:
+        is_reload = not self._copy.is_live
+        changes = await self._copy.next_changes()
+        unfinished = {task.id for task in self._tasks.values() if not has_ended(task)}
+        self._apply(changes)
+        # With --rm, a run can end and vanish during an outage. It must not look as if it had never started.
+        if is_reload and (self.is_removed or unfinished - self._tasks.keys()):
+            why = "it ended while no manager answered, so its exit code is unknown"
+            raise Unavailable("cannot watch the container", why, "check its state with `orch ps -a`")
 
     async def _wait_for_node(self, verb: str, condition: Callable[[], object]) -> None:
         """Works like `wait_until`, but raises `Unavailable` once the container's node is down."""
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
-                    return await self.wait_until(condition)
+        while not await self.wait_until(condition, timeout_s=PATIENCE_S):
             node_ids = {task.node_id for task in self._tasks.values() if task.node_id and not has_ended(task)}
             for node in down_nodes((await Nodes(self._connection).by_id(node_ids)).values()).values():
                 why = f"node {node.description.hostname} is down"
                 advice = "check its state when the node is back; `orch node ls` shows the nodes"
                 raise Unavailable(f"cannot confirm the {verb} of container {self.name}", why, advice)
 
-    async def _stop_reading(self) -> None:
-        if self._next_event is not None:
-            self._next_event.cancel()
-            await asyncio.gather(self._next_event, return_exceptions=True)
-
-    def _apply(self, event: control.WatchEvent) -> None:
-        item, is_deleted = event.object, event.action == control.WATCH_ACTION_REMOVED
-        if event.action == control.WATCH_ACTION_SNAPSHOT_END:
-            self._is_loaded = True
-        elif (item.service.id or item.task.service_id) != self.id:
-            return  # the filter also matches a service that is named after this ID
-        elif item.HasField("service"):
-            self.service, self.is_removed = item.service, is_deleted
-        elif is_deleted and not has_ended(item.task):
-            self._tasks.pop(item.task.id, None)
-        else:
-            self._tasks[item.task.id] = item.task
-            if len(self._tasks) > _KEPT_RUNS:
-                del self._tasks[min(self._tasks.values(), key=lambda task: task.meta.created_at_unix_ms).id]
+    def _apply(self, changes: list[WatchedChange]) -> None:
+        for kind, item, is_removed in changes:
+            service_id = item.id if kind == "service" else item.service_id
+            if service_id != self.id:
+                continue  # the filter also matches a service that is named after this ID
+            if kind == "service":
+                self.service = item
+                self.is_removed = is_removed
+            elif is_removed and not has_ended(item):
+                self._tasks.pop(item.id, None)
+            else:
+                self._tasks[item.id] = item
+                if len(self._tasks) > _KEPT_RUNS:
+                    oldest = min(self._tasks.values(), key=lambda task: task.meta.created_at_unix_ms)
+                    del self._tasks[oldest.id]
 
     async def prepare(self) -> None:
         """Makes the next run ready to start, so that clients can attach to it. A running container is left alone.
@@ -219,7 +222,8 @@ class Container:
         request = control.RemoveRequest(kind=types.OBJECT_KIND_SERVICE, reference=self.id, volumes=volumes)
         with suppress(NotFound), rpc_errors(f"remove container {self.name}"):
             self.warnings += (await self._connection.control.Remove(request)).warnings
-        await self.wait_until(lambda: False)
+        while not self.is_removed:  # not `wait_until`, because a missed exit code does not matter here
+            self._apply(await self._copy.next_changes())
 
     async def rename(self, name: str) -> None:
         """Changes the container's name, and with it its DNS name.
@@ -249,9 +253,7 @@ class Container:
                 is_known and self.task.status.limits.version == self.task.limits_version
             )
 
-        with suppress(TimeoutError):  # The node applies them when it returns.
-            async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
-                await self.wait_until(is_applied)
+        await self.wait_until(is_applied, timeout_s=PATIENCE_S)  # A silent node applies them when it returns.
         if error := self.task.status.limits.error:
             await self.edit(lambda spec: spec.task.resources.CopyFrom(before.resources))
             raise FailedPrecondition(f"cannot update container {self.name}", error)
@@ -305,9 +307,7 @@ class Container:
             return self.task.id or self.service.spec.standalone_state == types.TASK_STATE_SHUTDOWN
 
         await self.wait_until(lambda: has_task() or self.service.fault)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
-                await self.wait_until(lambda: self.task.node_id or is_stuck() or self.service.fault)
+        await self.wait_until(lambda: self.task.node_id or is_stuck() or self.service.fault, timeout_s=PATIENCE_S)
         await self._wait_for_node(
             "start", lambda: not self.task.node_id or self.task.status.state >= types.TASK_STATE_READY
         )
@@ -346,13 +346,10 @@ async def watch_container(connection: Connection, container_id: str) -> AsyncIte
         NotFound: it does not exist.
     """
     kinds = [types.OBJECT_KIND_SERVICE, types.OBJECT_KIND_TASK]
-    call = connection.control.Watch(control.WatchRequest(kinds=kinds, filters=as_filters(service=container_id)))
-    async with closing_call(call) as events:
-        container = Container(connection, container_id, events)
-        try:
-            await container.wait_until(lambda: container._is_loaded)  # noqa: SLF001
-            if not container.service.id:
-                raise NotFound(f"No such container: {container_id}")
-            yield container
-        finally:
-            await container._stop_reading()  # noqa: SLF001
+    request = control.WatchRequest(kinds=kinds, filters=as_filters(service=container_id))
+    async with WatchedCopy(connection, request, "watch the container") as copy:
+        container = Container(connection, container_id, copy)
+        container._apply(await copy.load())  # noqa: SLF001
+        if not container.service.id:
+            raise NotFound(f"No such container: {container_id}")
+        yield container

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 
 from orch._connection.connection import Connection
-from orch._containers.container import Container, watch_container
+from orch._containers.container import PATIENCE_S, Container, watch_container
 from orch._networks import Networks
 from orch._services import Services
 from orch._teams import Teams
@@ -88,11 +87,8 @@ async def _wait_until_applied(container: Container, what: str) -> None:
         is_allocated = task.spec.networks == container.service.spec.task.networks
         return has_ended(task) or (is_allocated and task.status.limits.version == task.limits_version)
 
-    try:
-        async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
-            await container.wait_until(is_applied)
-    except TimeoutError:
+    if not await container.wait_until(is_applied, timeout_s=PATIENCE_S):
         reason = "the change is saved, but no address is free or the node does not respond"
-        raise FailedPrecondition(what, reason, "check orch network inspect and orch node ls") from None
+        raise FailedPrecondition(what, reason, "check orch network inspect and orch node ls")
     if error := container.task.status.limits.error:
         raise FailedPrecondition(what, error)

@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
 from typing import Final
 
-from orch._connection.connection import Connection
+from orch._connection.connection import CALL_TIMEOUT_S, Connection
 from orch._connection.notices import Notice
 from orch._convergence.wait import NotConvergedError, Outcome, Progress, last_progress
-from orch._objects import Objects
+from orch._objects import Objects, as_filters
+from orch._watched_copy import WatchedCopy
 from orch_model.ingress.entrances import held_ports
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.published_ports import ClusterPorts
 from orch_proto import defaults
-from orch_proto.control_pb2 import GetRequest, ObjectChange
+from orch_proto.control_pb2 import ObjectChange, WatchRequest
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
-from orch_rpc.errors import NotFound, OrchError, rpc_errors
+from orch_rpc.errors import OrchError, Unavailable
 
 RELEASE_TIMEOUT_S: Final = defaults.REDEPLOY_WAIT_MS / 1000
-_POLL_S: Final = 0.1
 
 
 class RemovalTimeoutError(OrchError):
@@ -76,22 +76,34 @@ async def wait_for_release(
     await wait_until_gone(connection, awaited, min(timeout_s, RELEASE_TIMEOUT_S))
 
 
-async def wait_until_gone(connection: Connection, removed: Iterable[ObjectChange], timeout_s: float) -> list[str]:
-    """Returns the names of the objects that still exist at the time limit."""
-    deadline_s, left = time.monotonic() + timeout_s, []
-    for change in removed:
-        while await _exists(connection, change):
-            if time.monotonic() >= deadline_s:
-                left.append(change.name)
-                break
-            await asyncio.sleep(_POLL_S)
-    return left
+async def wait_until_gone(connection: Connection, removed: Sequence[ObjectChange], timeout_s: float) -> list[str]:
+    """Returns the names of the objects that still exist at the time limit.
 
+    Raises:
+        Unavailable: there is no contact with a manager by then.
+    """
+    if not removed:
+        return []
+    request = WatchRequest(kinds={each.kind for each in removed}, brief=True, batched=True)
+    if len(removed) <= defaults.FILTER_VALUES:
+        request.filters.extend(as_filters(id=[each.id for each in removed]))
+    action = f"wait for the removal of {removed[0].name}"
+    copy = WatchedCopy(connection, request, action)
 
-async def _exists(connection: Connection, change: ObjectChange) -> bool:
-    try:
-        with rpc_errors(f"wait for the removal of {change.name}"):
-            await connection.control.Get(GetRequest(kind=change.kind, reference=change.id))
-    except NotFound:
-        return False
-    return True
+    def remaining() -> list[str]:
+        return [each.name for each in removed if any(each.id in by_id for by_id in copy.objects.values())]
+
+    deadline_s = asyncio.get_running_loop().time() + timeout_s
+    with suppress(TimeoutError):
+        # The caller may have used up its time, but only a snapshot can tell what is left.
+        async with copy, asyncio.timeout(max(timeout_s, CALL_TIMEOUT_S)) as limit:
+            while not copy.is_live:
+                await copy.next_changes()
+            limit.reschedule(deadline_s)
+            while remaining():
+                await copy.next_changes()
+    if copy.outage is not None:
+        raise copy.outage.failure()
+    if not copy.is_live:
+        raise Unavailable(f"cannot {action}", "the manager does not respond")
+    return remaining()

@@ -1,4 +1,4 @@
-"""Keeps a local copy of a stack's services and tasks up to date from the manager's watch stream."""
+"""Follows a stack's services and tasks for a wait, at a pace that suits their number."""
 
 from __future__ import annotations
 
@@ -9,20 +9,14 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
-from orch._connection.notices import Notice
-from orch._connection.reconnect import Outage
+from orch._connection.connection import CALL_TIMEOUT_S, Connection
+from orch._watched_copy import WatchedChange, WatchedCopy
 from orch_model.services.task_counts import down_nodes
-from orch_proto.control_pb2 import (
-    WATCH_ACTION_REMOVED,
-    WATCH_ACTION_SNAPSHOT_END,
-    Filter,
-    WatchEvent,
-    WatchRequest,
-)
-from orch_proto.objects_pb2 import Node, Object, Service, Task
+from orch_proto.control_pb2 import Filter, WatchRequest
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
-from orch_rpc.errors import OrchError, OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable, rpc_errors
+from orch_rpc.errors import OutcomeUnknown, ResourceExhausted, Unavailable
+from orch_support.waiting import wait_for_event
 
 COALESCE_S: Final = 0.02  # batches bursts of changes without a noticeable delay
 _TICK_PER_TASK_S: Final = 0.0002  # callers evaluate every task at each tick
@@ -30,49 +24,29 @@ _LONGEST_PAUSE_S: Final = 0.5
 
 
 class StackState:
-    """A local copy of one stack. ``complete`` is true once the initial snapshot has arrived."""
+    """The objects of one stack, arranged for evaluation."""
 
     def __init__(self, name: str) -> None:
         self.name: Final = name
         self.services: dict[str, Service] = {}
+        #: By service ID and task ID.
         self.tasks: dict[str, dict[str, Task]] = {}
         #: The nodes that are down, by ID.
         self.down: dict[str, Node] = {}
-        self.complete = False
-        #: Set while there is no contact with a manager.
-        self.outage: Outage | None = None
 
-    def clear(self) -> None:
-        """Discards the state in preparation for a new snapshot."""
-        self.services.clear()
-        self.tasks.clear()
-        self.down.clear()
-        self.complete = False
-
-    def apply(self, event: WatchEvent) -> None:
-        """Applies a watch event."""
-        if event.action == WATCH_ACTION_SNAPSHOT_END:
-            self.complete = True
-            return
-        for item in event.objects or [event.object]:
-            self._apply(item, removed=event.action == WATCH_ACTION_REMOVED)
-
-    def _apply(self, item: Object, *, removed: bool) -> None:
-        which = item.WhichOneof("object")
-        if which == "service":
-            if removed:
-                self.services.pop(item.service.id, None)
+    def apply(self, changes: Sequence[WatchedChange]) -> None:
+        """Applies the changes of a watched copy."""
+        for kind, item, is_removed in changes:
+            if kind == "node":
+                self.down.pop(item.id, None)
+                if not is_removed:
+                    self.down.update(down_nodes([item]))  # the watch also reports a node that has returned
+                continue
+            by_id = self.services if kind == "service" else self.tasks.setdefault(item.service_id, {})
+            if is_removed:
+                by_id.pop(item.id, None)
             else:
-                self.services[item.service.id] = item.service
-        elif which == "task":
-            own = self.tasks.setdefault(item.task.service_id, {})
-            if removed:
-                own.pop(item.task.id, None)
-            else:
-                own[item.task.id] = item.task
-        elif which == "node":
-            self.down.pop(item.node.id, None)
-            self.down.update(down_nodes([] if removed else [item.node]))
+                by_id[item.id] = item
 
     def tasks_of(self, service_id: str) -> list[Task]:
         """Returns all tasks of a service, including finished ones."""
@@ -100,31 +74,37 @@ async def follow(
         Unavailable: contact was lost and not restored in time.
     """
     changed = asyncio.Event()
-    reader = asyncio.create_task(_read(connection, state, filters, changed))
-    waiter: asyncio.Task[bool] | None = None
+    copy = WatchedCopy(connection, _request(filters), f"watch {state.name}")
+
+    async def read() -> None:
+        async with copy:
+            while True:
+                state.apply(await copy.next_changes())
+                changed.set()
+
+    # The manager ends a watch that is read too slowly, so reading goes on during the pauses.
+    reader = asyncio.create_task(read())
+    reader.add_done_callback(lambda _: changed.set())
     try:
-        while (remaining := deadline - time.monotonic()) > 0:
-            waiter = waiter or asyncio.create_task(changed.wait())
-            wait_s = min(remaining, max(tick_s, state.task_count() * _TICK_PER_TASK_S))
-            await asyncio.wait({waiter, reader}, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            await wait_for_event(changed, min(remaining_s, max(tick_s, _shortest_tick_s(state))))
             if reader.done():
-                reader.result()
-                return
-            if waiter.done():
-                waiter = None
-                changed.clear()
-                if state.complete:
-                    yield
-                await asyncio.sleep(max(COALESCE_S, min(state.task_count() * _TICK_PER_TASK_S, _LONGEST_PAUSE_S)))
-            elif state.complete:
+                reader.result()  # it only ends with an error
+            has_changed = changed.is_set()
+            changed.clear()
+            if copy.is_live:
                 yield
-        if state.outage is not None:
-            raise state.outage.failure()
+            if has_changed:
+                await asyncio.sleep(max(COALESCE_S, min(_shortest_tick_s(state), _LONGEST_PAUSE_S)))
+        if copy.outage is not None:
+            raise copy.outage.failure()
     finally:
-        for task in (reader, waiter):
-            if task is not None:
-                task.cancel()
-        await asyncio.gather(*(task for task in (reader, waiter) if task is not None), return_exceptions=True)
+        reader.cancel()
+        await asyncio.gather(reader, return_exceptions=True)
+
+
+def _shortest_tick_s(state: StackState) -> float:
+    return state.task_count() * _TICK_PER_TASK_S
 
 
 def _request(filters: Sequence[Filter]) -> WatchRequest:
@@ -138,34 +118,9 @@ async def read_current(connection: Connection, name: str, filters: Sequence[Filt
     A silent watch does not prove that nothing has happened: its manager may have frozen a moment ago.
     """
     state = StackState(name)
-    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted), rpc_errors(f"read the state of {name}"):
-        async with closing_call(connection.control.Watch(_request(filters), timeout=CALL_TIMEOUT_S)) as events:
-            async for event in events:
-                state.apply(event)
-                if state.complete:
-                    return state
+    copy = WatchedCopy(connection, _request(filters), f"read the state of {name}")
+    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted, TimeoutError):
+        async with copy, asyncio.timeout(CALL_TIMEOUT_S):
+            state.apply(await copy.load())
+            return state
     return None
-
-
-async def _read(connection: Connection, state: StackState, filters: Sequence[Filter], changed: asyncio.Event) -> None:
-    """Reads the stream into ``state``, and reopens it after a temporary failure."""
-    action = f"watch {state.name}"
-    state.clear()
-    while True:
-        cause: OrchError = Unavailable(f"cannot {action}", "the manager ended the stream")
-        try:
-            with rpc_errors(action):
-                async for event in connection.control.Watch(_request(filters)):
-                    state.apply(event)
-                    if state.complete:
-                        if state.outage is not None:
-                            state.outage = None
-                            connection.on_notice(Notice("reconnected"))
-                        changed.set()
-        except (Unavailable, OutcomeUnknown, OutOfDate, ResourceExhausted) as error:
-            cause = error
-        state.clear()
-        if state.outage is None:
-            state.outage = Outage(cause)
-            connection.on_notice(state.outage.notice)
-        await state.outage.pause()

@@ -8,20 +8,14 @@ import time
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Final
 
 from orch import Client, OrchError, Principal, UserRole
 from orch_gateway.web.rows import RowTables
 from orch_gateway.web.shared_reads import SharedReads
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
-from orch_proto.control_pb2 import (
-    EVENT_LEVEL_CHANGE,
-    WATCH_ACTION_REMOVED,
-    WATCH_ACTION_SNAPSHOT_END,
-    ClusterEvent,
-    ClusterInfoResponse,
-)
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Task
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
@@ -50,7 +44,7 @@ class Feed:
         #: For reads whose results all pages of this feed share.
         self.client: Final = client
         self.reads: Final = SharedReads()
-        self._objects: dict[str, dict[str, Any]] = {kind: {} for kind in _KINDS}
+        self._copy = client.cluster.watched_copy(*_KINDS, brief=True, stale=True)
         #: The tasks by service. Snapshots share the groups, so the first change after one copies its group.
         self._groups: dict[str, dict[str, Task]] = {}
         self._events: deque[ClusterEvent] = deque(maxlen=defaults.PAGE_EVENTS)
@@ -95,7 +89,7 @@ class Feed:
 
     async def run(self) -> None:
         """Keeps the copy up to date until cancelled."""
-        async with TaskGroup() as group:
+        async with self._copy, TaskGroup() as group:
             group.create_task(self._repeat("watch", self._watch))
             group.create_task(self._repeat("confirm", self._confirm))
             group.create_task(self._repeat("events", self._follow_events))
@@ -120,36 +114,27 @@ class Feed:
 
     async def _watch(self) -> None:
         """Follows the manager's own copy, which it has even without a leader. `_confirm` tells if that is current."""
-        objects: dict[str, dict[str, Any]] = {kind: {} for kind in _KINDS}
-        groups: dict[str, dict[str, Task]] = {}
-        async with aclosing(self.client.cluster.watch(*_KINDS, brief=True, stale=True)) as changes:
-            async for change in changes:
-                if change.action == WATCH_ACTION_SNAPSHOT_END:
-                    self._objects, self._groups = objects, groups
-                    self._report("watch")
-                    continue
-                kind = change.object.WhichOneof("object") or ""
-                item = getattr(change.object, kind)
-                if change.action == WATCH_ACTION_REMOVED:
-                    objects[kind].pop(item.id, None)
-                else:
-                    objects[kind][item.id] = item
+        while True:
+            for kind, item, is_removed in await self._copy.next_changes():
                 if kind == "task":
-                    self._regroup(groups, item, is_removed=change.action == WATCH_ACTION_REMOVED)
-                if objects is self._objects:
-                    self._changed.set()
-                    if kind == "node" and item.HasField("manager"):
-                        self._nodes_changed.set()
+                    self._regroup(item, is_removed=is_removed)
+                elif kind == "node" and item.HasField("manager"):
+                    self._nodes_changed.set()
+            if outage := self._copy.outage:
+                self._report("watch", outage.cause.why or outage.cause.what)
+            else:
+                self._report("watch")
 
-    def _regroup(self, groups: dict[str, dict[str, Task]], task: Task, *, is_removed: bool) -> None:
-        group = groups.setdefault(task.service_id, {})
+    def _regroup(self, task: Task, *, is_removed: bool) -> None:
+        group = self._groups.setdefault(task.service_id, {})
         if group is self._snapshot.groups.get(task.service_id):
-            group = groups[task.service_id] = dict(group)
-        group[task.id] = task
+            group = self._groups[task.service_id] = dict(group)
         if is_removed:
-            del group[task.id]
+            group.pop(task.id, None)
+        else:
+            group[task.id] = task
         if not group:
-            del groups[task.service_id]
+            del self._groups[task.service_id]
 
     async def _confirm(self) -> None:
         """Checks that the manager reaches a quorum. A watch is just as silent on a manager that is cut off."""
@@ -190,7 +175,7 @@ class Feed:
             if self._starting:
                 continue
             started_s = time.thread_time()
-            nodes, stacks, services, tasks = (dict(self._objects[kind]) for kind in _KINDS)
+            nodes, stacks, services, tasks = (dict(self._copy.objects[kind]) for kind in _KINDS)
             self._snapshot = Snapshot(
                 now_unix_ms(), self._info, nodes, stacks, services, tasks, tuple(self._events), dict(self._groups)
             )
