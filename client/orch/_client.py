@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import grpc.aio
 
 from orch._cluster import ClusterHandle
-from orch._connection.connection import Connection, check_socket
+from orch._connection.connection import Connection, Metadata, check_socket
 from orch._connection.contexts import Context
 from orch._connection.failover import PROBE_TIMEOUT_S, FailoverChannel
 from orch._connection.notices import NoticeHandler, log_notice
@@ -126,7 +126,9 @@ async def connect(
         failover = FailoverChannel(channels, stale=stale, on_notice=on_notice)
         await failover.select()  # if no manager answers, the first call reports the reason
         local_socket = target if isinstance(target, str) else ""
-        metadata = (*(STALE_METADATA if stale else ()), *([(LOGIN_KEY, os.fsencode(login))] if login else ()))
+        metadata: Metadata = STALE_METADATA if stale else ()
+        if login:
+            metadata += ((LOGIN_KEY, os.fsencode(login)),)
         yield Client(Connection(failover, metadata, on_notice=on_notice, local_socket=local_socket))
 
 

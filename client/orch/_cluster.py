@@ -100,12 +100,11 @@ class ClusterHandle:
     async def snapshot(self) -> Snapshot:
         """Returns what the user may see of the cluster. Without a leader, that is one manager's own copy."""
         info = await self.info()
-        with suppress(Unavailable):  # the leader may have lost its quorum without knowing it yet
-            if not info.no_leader_for_ms:
+        if not info.no_leader_for_ms:
+            with suppress(Unavailable):  # the leader may have lost its quorum without knowing it yet
                 return await read_snapshot(self._connection, info, self._past_events)
-        return await read_snapshot(
-            self._connection.allowing_stale(), info if info.no_leader_for_ms else await self.info(), self._past_events
-        )
+            info = await self.info()
+        return await read_snapshot(self._connection.allowing_stale(), info, self._past_events)
 
     async def status(self, stack: str = "", *, snapshot: Snapshot | None = None) -> list[ClusterProblem]:
         """Returns what needs attention, worst first. It works without a leader.
@@ -175,7 +174,7 @@ class ClusterHandle:
                 status = await retrying(
                     self._connection, lambda: self._connection.ca.RootStatus(ca.RootStatusRequest()), action
                 )
-            except Unauthenticated:
+            except Unauthenticated:  # The rotation has revoked this client's certificate.
                 return ca.RootStatusResponse(phase=ca.ROOT_PHASE_DROPPING, roots_pem=status.roots_pem)
         return status
 
@@ -352,7 +351,9 @@ class ClusterHandle:
         stream = resuming(self._connection, lambda: self._connection.control.Events(request), "read the events")
         async with aclosing(stream) as events:
             async for event in events:
-                request.after_position, request.last = event.position, 0
+                # `resuming` sends the same request again after an outage.
+                request.after_position = event.position
+                request.last = 0
                 if event.action:
                     yield event
 
@@ -380,7 +381,8 @@ class ClusterHandle:
         Raises:
             Unavailable: reconnecting failed.
         """
-        connection, request = self._connection, control.AuditLogRequest(since_unix_ms=since_unix_ms)
+        connection = self._connection
+        request = control.AuditLogRequest(since_unix_ms=since_unix_ms)
         missing: set[str] = set()
         while True:
             is_last = not follow or 0 < until_unix_ms < now_unix_ms()

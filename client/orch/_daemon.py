@@ -197,14 +197,16 @@ async def connect_daemon(host: str = "", *, wait_s: float = 0.0) -> AsyncIterato
         Unavailable: the daemon is not running.
         PermissionDenied: the user may not open its socket.
     """
-    if isinstance(target := find_target(host), Context) and target.ssh_url:
+    target = find_target(host)
+    if isinstance(target, Context) and target.ssh_url:
         async with ssh_channel(target.ssh_url, log_notice, daemon=True) as (channel, _):
             yield Daemon(Connection(channel))
         return
     deadline_s = time.monotonic() + wait_s
-    # The path changes when a rootless daemon starts.
-    while not os.access(path := daemon_socket(host), os.F_OK) and time.monotonic() < deadline_s:  # noqa: ASYNC110
+    path = daemon_socket(host)
+    while not os.access(path, os.F_OK) and time.monotonic() < deadline_s:
         await asyncio.sleep(_POLL_S)
+        path = daemon_socket(host)  # It changes when a rootless daemon starts.
     if sys.platform != "linux" or os.geteuid() == 0:
         advice = "start it: systemctl start orchd, or `orch playground up`"
     else:

@@ -87,8 +87,10 @@ def deployment_of(name: str, response: ApplyStackResponse, started_at_unix_ms: i
 def service_version(service: Service, running: set[int]) -> ServiceVersion:
     """Classifies a service by the spec versions of its running tasks."""
     is_rolled_back = service.update_status.state in ROLLBACK_STATES
-    has_old = any((number == service.spec_version) == is_rolled_back for number in running)
-    has_new = any((number == service.spec_version) != is_rolled_back for number in running)
+    has_new = service.spec_version in running
+    has_old = bool(running - {service.spec_version})
+    if is_rolled_back:  # The service's spec is the old one again.
+        has_old, has_new = has_new, has_old
     if has_old and has_new:
         return ServiceVersion.MIXED
     is_held = is_waiting(service) and service.HasField("previous")
@@ -97,7 +99,8 @@ def service_version(service: Service, running: set[int]) -> ServiceVersion:
 
 def latest_deployment(stack: Stack) -> Deployment:
     """Returns the current version of a stack. Raises `NotFound` if the stack is being removed."""
-    name, version = stack.annotations.name, stack.current
+    name = stack.annotations.name
+    version = stack.current
     if stack.pending_delete:
         raise NotFound(f"cannot wait for the stack {name}", "it is being removed")
     services = tuple(service.annotations.name for service in version.spec.services)

@@ -42,7 +42,7 @@ async def examine(connection: Connection, members: Sequence[Node], cluster: Clus
     try:
         for node in nodes:
             response = opened.get(node.node_id)
-            if response is None or response.error.code == "UNAVAILABLE":
+            if response is None or response.error.code == Unavailable.code.name:
                 node.answers = False
             elif response.HasField("error"):
                 found.refused[node.node_id] = " ".join(response.error.message.split())

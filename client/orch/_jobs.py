@@ -36,7 +36,8 @@ class Jobs:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._services, self._tasks = Services(connection), Tasks(connection)
+        self._services = Services(connection)
+        self._tasks = Tasks(connection)
 
     async def get(self, reference: str) -> Job:
         """Returns a job by its name, ID or ID prefix.
@@ -53,8 +54,10 @@ class Jobs:
     async def list(self) -> list[Job]:
         """Returns all jobs."""
         services = [service for service in await self._services.list() if is_job(service)]
+        if not services:
+            return []
         tasks: dict[str, list[Task]] = {}
-        for task in await self._tasks.list(*of_services({service.id for service in services})) if services else ():
+        for task in await self._tasks.list(*of_services({service.id for service in services})):
             tasks.setdefault(task.service_id, []).append(task)
         return [_job(service, tasks.get(service.id, [])) for service in services]
 

@@ -67,19 +67,23 @@ class Networks(Objects[Network]):
 
         `only` selects among them, and `keep` names one to leave out.
         """
-        networks, services = await self.list(), await Services(self._connection).list()
+        networks = await self.list()
+        services = await Services(self._connection).list()
         specs = [each.spec for each in services if not each.pending_delete]
         specs += restorable_specs(services, await Objects(self._connection, Stack).list())
         used = {keep, *(item.target for spec in specs for item in spec.task.networks)}  # a stack's history has names
         used.update(name for summary in await Teams(self._connection).list() for name in summary.team.networks)
         conditions = only or PruneFilter()
-        return [
-            network
-            for network in networks
-            if used.isdisjoint((network.id, network.spec.annotations.name))
-            and not (network.pending_delete or network.spec.ingress)
-            and is_selected(conditions, network.spec.annotations.labels, network.meta.created_at_unix_ms)
-        ]
+
+        def is_unused(network: Network) -> bool:
+            annotations = network.spec.annotations
+            if network.id in used or annotations.name in used:
+                return False
+            if network.pending_delete or network.spec.ingress:
+                return False
+            return is_selected(conditions, annotations.labels, network.meta.created_at_unix_ms)
+
+        return list(filter(is_unused, networks))
 
     async def prune(
         self, *, only: PruneFilter | None = None, keep: str = "", on_removed: Callable[[str], object] = lambda _: None

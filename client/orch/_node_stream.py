@@ -48,9 +48,11 @@ class NodeStream:
         await asyncio.gather(*self._feeders, return_exceptions=True)
 
     async def __aiter__(self) -> AsyncIterator[RelayOutput]:
-        while not (output := await self.receive()).HasField("result"):
+        while True:
+            output = await self.receive()
             yield output
-        yield output
+            if output.HasField("result"):
+                return
 
     async def _requests(self, request: _Start) -> AsyncIterator[Any]:
         try:
@@ -111,7 +113,8 @@ class NodeStream:
         if self._has_ended:
             sender.close()
             return
-        self._feeders.append(feeder := asyncio.create_task(run()))
+        feeder = asyncio.create_task(run())
+        self._feeders.append(feeder)
         feeder.add_done_callback(lambda _: sender.close())  # it may be cancelled before its first step
 
     async def accepted(self) -> None:
@@ -170,9 +173,10 @@ class NodeStream:
 
     async def result(self) -> RelayResult:
         """Discards messages until the result arrives, and returns it. Raises the same errors as `receive`."""
-        while not (output := await self.receive()).HasField("result"):
-            pass
-        return output.result
+        while True:
+            output = await self.receive()
+            if output.HasField("result"):
+                return output.result
 
 
 def task_stream(connection: Connection, start: ExecStart, action: str) -> NodeStream:

@@ -44,10 +44,14 @@ class Nodes(Objects[Node]):
 
     async def by_id(self, ids: Iterable[str] | None = None) -> dict[str, Node]:
         """Returns the nodes with the given IDs, or all nodes, by their IDs."""
-        wanted = None if ids is None else set(ids) - {""}
-        if wanted is None or len(wanted) > defaults.FILTER_VALUES:
-            return {node.id: node for node in await self.list() if wanted is None or node.id in wanted}
-        return {node.id: node for node in await self.list(id=wanted)} if wanted else {}
+        if ids is None:
+            return {node.id: node for node in await self.list()}
+        wanted = set(ids) - {""}  # A task that has no node yet has an empty node ID.
+        if not wanted:
+            return {}
+        if len(wanted) > defaults.FILTER_VALUES:
+            return {node.id: node for node in await self.list() if node.id in wanted}
+        return {node.id: node for node in await self.list(id=wanted)}
 
     async def usage(
         self,
@@ -79,7 +83,8 @@ class Nodes(Objects[Node]):
         """
         call = UsageCall(steps=steps, stack_id=stack_id, service_id=service_id, slots=slots, only_cpu=only_cpu)
         details = {"service": call.DETAIL_SERVICES, "task": call.DETAIL_TASKS}
-        call.detail, call.wait_ms = details.get(by, call.DETAIL_UNSPECIFIED), wait_ms
+        call.detail = details.get(by, call.DETAIL_UNSPECIFIED)
+        call.wait_ms = wait_ms
         return await read_usage(self._connection, call, span_ms, await self._resolve_self(node), among)
 
     async def update(self, node: Node, spec: specs.NodeSpec, *, force: bool = False) -> WriteResult[Node]:
@@ -149,9 +154,11 @@ class Nodes(Objects[Node]):
         Raises:
             FailedPrecondition: a node is not being drained.
         """
-        since_unix_ms, stored = now_unix_ms(), Objects(self._connection, Task)
+        since_unix_ms = now_unix_ms()
+        stored = Objects(self._connection, Task)
         found = [await self.get(each) if isinstance(each, str) else each for each in nodes]
-        subject, node_ids = ", ".join(node.description.hostname for node in found), [node.id for node in found]
+        subject = ", ".join(node.description.hostname for node in found)
+        node_ids = [node.id for node in found]
         if any(node.spec.availability != specs.NODE_AVAILABILITY_DRAIN for node in found):
             raise FailedPrecondition(f"cannot wait for the drain of {subject}", "it has not been started")
         tasks: dict[str, list[Task]] = {}
@@ -161,7 +168,8 @@ class Nodes(Objects[Node]):
         if not (moving := moving_services(on_nodes, tasks)):
             yield Progress((), outcome=Outcome.CONVERGED)
             return
-        goal, filters = DrainGoal(node_ids, moving, since_unix_ms), of_services(moving)
+        goal = DrainGoal(node_ids, moving, since_unix_ms)
+        filters = of_services(moving)
         updates = follow_progress(self._connection, f"the drain of {subject}", filters, goal, timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:

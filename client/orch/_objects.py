@@ -47,7 +47,8 @@ class Objects(Generic[T]):
     _type: type[T]
 
     def __init__(self, connection: Connection, kind: type[T] | None = None) -> None:
-        self._connection, self._type = connection, kind or self._type
+        self._connection = connection
+        self._type = kind or self._type
         self._noun = self._type.__name__.lower()
         self._kind = ObjectKind.Value(f"OBJECT_KIND_{self._noun.upper()}")
 
@@ -91,7 +92,8 @@ class Objects(Generic[T]):
             The objects by ID, oldest first, and the revision of the cluster. Unchanged objects are those of `known`.
             If the revision is the same, no object of any kind has changed.
         """
-        first, items = None, {}
+        first = None
+        items = {}
         async for page in self._pages(ListRequest(changed_since=revision, filters=as_filters(**where))):
             first = first or page
             for wrapper in page.objects:
@@ -99,7 +101,8 @@ class Objects(Generic[T]):
                 item = cast("T", self._type.FromString(self._unwrap(wrapper).SerializeToString()))
                 items[item.id] = item
         assert first is not None
-        if first.revision == revision or (first.is_delta and not items and known.keys().isdisjoint(first.removed_ids)):
+        is_empty_delta = first.is_delta and not items and known.keys().isdisjoint(first.removed_ids)
+        if first.revision == revision or is_empty_delta:
             return known, first.revision
         items = {**known, **items}
         if first.is_delta:
@@ -112,7 +115,8 @@ class Objects(Generic[T]):
         return current, first.revision
 
     async def _pages(self, request: ListRequest) -> AsyncIterator[ListResponse]:
-        request.kind, request.paged = self._kind, True
+        request.kind = self._kind
+        request.paged = True
         while True:
             with rpc_errors(f"list the {self._noun}s"):
                 page = await self._connection.control.List(request)

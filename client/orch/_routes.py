@@ -77,7 +77,8 @@ class Routes:
             on_progress: is called with each unfinished report, and the seconds since the wait began.
             **where: selects the services, as in `list`.
         """
-        started_s, known = time.monotonic(), _Known()
+        started_s = time.monotonic()
+        known = _Known()
         while True:
             report = await repeating(self._connection, partial(self._check, known, **where))
             waited_s = time.monotonic() - started_s
@@ -93,7 +94,8 @@ class Routes:
         services = {each.service.id: each.service for each in routes}
         known.nodes, known.revision = await Nodes(self._connection).refresh(known.nodes, known.revision)
         snapshot = Snapshot(now_unix_ms(), info, known.nodes, services=services)
-        problems, nodes = route_problems(snapshot), serving_nodes(snapshot)
+        problems = route_problems(snapshot)
+        nodes = serving_nodes(snapshot)
         if not nodes:
             is_hopeless = any(each.key == NO_INGRESS for each in problems)
             return RouteReport(routes, problems, (), "" if is_hopeless else "an ingress node")

@@ -118,7 +118,8 @@ class Services(Objects[Service]):
         """
 
         async def attempt() -> WriteResult[Service]:
-            service, spec = await self.get(reference), ServiceSpec()
+            service = await self.get(reference)
+            spec = ServiceSpec()
             spec.CopyFrom(service.spec)
             edit(spec)
             return await self.update(service, spec, registry_auth=registry_auth, timeout_s=timeout_s)
@@ -133,8 +134,10 @@ class Services(Objects[Service]):
             InvalidArgument: the service is global, or the number is negative or too large.
         """
         if isinstance(service, str):
-            return WriteResult((await self.scale_many({service: replicas}))[0])
-        return WriteResult((await self._scale({_name(service): replicas}, service.meta.version_index))[0])
+            scaled = await self.scale_many({service: replicas})
+        else:
+            scaled = await self._scale({_name(service): replicas}, service.meta.version_index)
+        return WriteResult(scaled[0])
 
     async def scale_many(self, replicas: Mapping[str, int]) -> builtins.list[Service]:
         """Scales several services, given by name or ID, in one transaction. The errors are those of `scale`."""
@@ -241,7 +244,8 @@ class Services(Objects[Service]):
         if isinstance(service, str):
             request.id = service
             return await self._update(request, service)
-        request.id, request.version_index = service.id, service.meta.version_index
+        request.id = service.id
+        request.version_index = service.meta.version_index
         return await self._update(request, _name(service))
 
     async def remove(self, service: str | Service, *, wait: bool = True) -> Service:
@@ -256,11 +260,14 @@ class Services(Objects[Service]):
             RemovalTimeoutError: it still has tasks after 10 minutes.
             NotConvergedError: it was removed, but a node that is down may still run one of its tasks.
         """
-        stored = Service() if isinstance(service, str) else service
         if isinstance(service, str):
+            stored = Service()
             with suppress(NotFound):  # the removal tells a missing service from a forbidden one
                 stored = await self.get(service)
-        await self._remove(service if isinstance(service, str) else service.id)
+            await self._remove(service)
+        else:
+            stored = service
+            await self._remove(service.id)
         if wait:
             await require_removed(self.follow_removal(stored), f"the service {_name(stored)}")
         return stored
@@ -268,7 +275,8 @@ class Services(Objects[Service]):
     def follow_removal(self, *services: Service, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields the progress of the services that `remove` has returned, until they and their tasks are gone."""
         identifiers = [service.id for service in services]
-        goal, subject = Goal((), now_unix_ms(), identifiers), ", ".join(map(_name, services))
+        goal = Goal((), now_unix_ms(), identifiers)
+        subject = ", ".join(map(_name, services))
         return follow_progress(self._connection, subject, as_filters(service=identifiers), goal, timeout_s=timeout_s)
 
     async def wait(
@@ -332,6 +340,7 @@ class Services(Objects[Service]):
         return await require_converged(updates, ", ".join(names), f"orch service ps {' '.join(names)} --no-trunc")
 
     async def _wait_for_ports(self, service: Service, spec: ServiceSpec, timeout_s: float) -> None:
+        # A caller that has edited the spec in place has overwritten the old ports.
         old_ports = () if spec is service.spec else service.spec.endpoint.ports
         if any(port not in old_ports for port in spec.endpoint.ports):
             await wait_for_release(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)

@@ -136,13 +136,17 @@ class Stacks(Objects[Stack]):
         request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         images = Images(self._connection)
         builds = await images.needed_builds(loaded.builds, always=build)
-        if confirm is not None and (risky := await self._build_grants(builds)) and not confirm(risky):
-            raise _not_granted(request)
+        if confirm is not None:
+            risky = await self._build_grants(builds)
+            if risky and not confirm(risky):
+                raise _not_granted(request)
         await images.build_and_deliver(builds, always=True, on_progress=on_build)
-        spec, deadline_s = request.spec, time.monotonic() + timeout_s
+        spec = request.spec
+        deadline_s = time.monotonic() + timeout_s
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
-        request.if_version, request.if_absent = if_version or 0, if_version == 0
+        request.if_version = if_version or 0
+        request.if_absent = if_version == 0
         if atomic_timeout_s is not None:
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
         response = await self._apply_confirmed(request, deadline_s, confirm)
@@ -180,7 +184,8 @@ class Stacks(Objects[Stack]):
             FailedPrecondition: there is no version to return to, or something that it needs is gone or forbidden.
             OutOfDate: the deploy is no longer the latest.
         """
-        started_at_unix_ms, name = now_unix_ms(), stack if isinstance(stack, str) else stack.name
+        started_at_unix_ms = now_unix_ms()
+        name = stack if isinstance(stack, str) else stack.name
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
             rollback=StackRollback(to_version=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
@@ -188,7 +193,8 @@ class Stacks(Objects[Stack]):
             if_version=if_version,
         )
         if isinstance(stack, Deployment):
-            request.if_version, request.rollback.to_version = stack.version, to or stack.last_good_version
+            request.if_version = stack.version
+            request.rollback.to_version = to or stack.last_good_version
         # A service that a deploy has just pruned keeps its name and ports until its tasks have stopped.
         with suppress(NotFound, Unavailable):  # applying reports these
             specs = [spec for version in await self.history(name) for spec in version.spec.services]
@@ -310,8 +316,10 @@ class Stacks(Objects[Stack]):
         try:
             return await require_converged(updates, f"the stack {name}", f"orch stack ps {name} --no-trunc")
         except NotConvergedError:
-            if isinstance(stack, Deployment) and stack.is_atomic and (rollback := await self.atomic_rollback(stack)):
-                await self.wait_converged(rollback, timeout_s=timeout_s)
+            if isinstance(stack, Deployment) and stack.is_atomic:
+                rollback = await self.atomic_rollback(stack)
+                if rollback is not None:
+                    await self.wait_converged(rollback, timeout_s=timeout_s)
             raise
 
     async def atomic_rollback(self, deployment: Deployment) -> Deployment | None:
@@ -323,15 +331,23 @@ class Stacks(Objects[Stack]):
             FailedPrecondition: the rollback was refused.
         """
         deadline_s = time.monotonic() + RELEASE_TIMEOUT_S + APPLY_TIMEOUT_S
-        while (stack := await self.get(deployment.id)).current.number == deployment.version:
+        stack = await self.get(deployment.id)
+        while stack.current.number == deployment.version:
             if refusal := stack.current.atomic.refusal:
                 advice = "deploy a corrected file, or remove the obstacle and roll back"
                 raise FailedPrecondition(f"cannot roll back stack {deployment.name}", refusal, advice)
             if not stack.current.atomic.HasField("failure") or time.monotonic() >= deadline_s:
                 return None
             await asyncio.sleep(POLL_S)
+            stack = await self.get(deployment.id)
         if stack.current.restored_version != deployment.last_good_version:
             return None
+        changes = await self._rollback_changes(deployment, stack)
+        warnings = tuple(atomic_of(stack, deployment.version).warnings)
+        return replace(latest_deployment(stack), changes=changes, warnings=warnings)
+
+    async def _rollback_changes(self, deployment: Deployment, stack: Stack) -> Sequence[ObjectChange]:
+        """Reconstructs what the leader's rollback did, because no client received its response."""
         services = {each.spec.annotations.name: each for each in await Services(self._connection).list(stack=stack.id)}
         changes: Sequence[ObjectChange] = ()
         with suppress(NotFound):  # a very large version leaves the history at once
@@ -339,16 +355,16 @@ class Stacks(Objects[Stack]):
         for change in changes:
             service = services.get(change.name) if change.kind == OBJECT_KIND_SERVICE else None
             change.id = service.id if service else ""
-            if service and service.is_skipped:
-                change.change, change.remark = CHANGE_KIND_UPDATE, "not run again"
-            elif (
-                service
-                and change.change == CHANGE_KIND_CREATE
-                and service.meta.created_at_unix_ms < deployment.started_at_unix_ms
-            ):
-                change.change, change.remark = CHANGE_KIND_UPDATE, "no longer retiring"
-        warnings = tuple(atomic_of(stack, deployment.version).warnings)
-        return replace(latest_deployment(stack), changes=changes, warnings=warnings)
+            if service is None:
+                continue
+            existed_before = service.meta.created_at_unix_ms < deployment.started_at_unix_ms
+            if service.is_skipped:
+                change.change = CHANGE_KIND_UPDATE
+                change.remark = "not run again"
+            elif change.change == CHANGE_KIND_CREATE and existed_before:
+                change.change = CHANGE_KIND_UPDATE
+                change.remark = "no longer retiring"
+        return changes
 
     async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:
         """Waits until the services and networks that a deploy has pruned are gone.
@@ -393,15 +409,18 @@ class Stacks(Objects[Stack]):
     ) -> AsyncGenerator[Progress]:
         """Yields the progress of a removed stack's services, until they and the stack are gone."""
         deadline_s = time.monotonic() + timeout_s
-        goal, filters = Goal((), now_unix_ms(), [removal.id]), as_filters(stack=[removal.id, removal.name])
+        goal = Goal((), now_unix_ms(), [removal.id])
+        filters = as_filters(stack=[removal.id, removal.name])
         updates = follow_progress(self._connection, f"the stack {removal.name}", filters, goal, timeout_s=timeout_s)
         stack = ObjectChange(kind=OBJECT_KIND_STACK, id=removal.id, name=removal.name)
         async with aclosing(updates):
             async for progress in updates:
-                left_s = min(deadline_s - time.monotonic(), _PRUNE_TIMEOUT_S)
-                is_empty = progress.outcome and not progress.services
-                is_late = is_empty and await wait_until_gone(self._connection, [stack], left_s)
-                yield replace(progress, outcome=Outcome.TIMED_OUT) if is_late else progress
+                if progress.outcome and not progress.services:  # The stack itself goes after its services.
+                    left_s = min(deadline_s - time.monotonic(), _PRUNE_TIMEOUT_S)
+                    if await wait_until_gone(self._connection, [stack], left_s):
+                        yield replace(progress, outcome=Outcome.TIMED_OUT)
+                        return
+                yield progress
 
     async def wait_removed(self, removal: StackRemoval, *, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Waits until a removed stack and its tasks are gone.
@@ -432,7 +451,8 @@ class Stacks(Objects[Stack]):
 
     async def _refuse_renaming(self, stack: LoadedStack) -> None:
         """Keeps a command that deployed a stack with orch 0.1.0 from starting a second one, with empty volumes."""
-        old, new = stack.former_name, stack.spec.name
+        old = stack.former_name
+        new = stack.spec.name
         if not old:
             return
         existing = {item.annotations.name for item in await self.list(brief=True)}
@@ -451,7 +471,7 @@ class Stacks(Objects[Stack]):
         risky = [grant for grant in response.grants if grant.needs_confirmation]
         if confirm is None or not risky:
             return response
-        left_s = deadline_s - time.monotonic()
+        left_s = deadline_s - time.monotonic()  # The time that the user takes to answer does not count.
         if not confirm(risky):
             raise _not_granted(request)
         request.confirm_grants = False
@@ -464,7 +484,8 @@ class Stacks(Objects[Stack]):
 
         Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
         """
-        pause_s, is_reported = 0.05, False
+        pause_s = 0.05
+        is_reported = False
         verb = "roll back" if request.HasField("rollback") else "deploy"
         give_up_s = min(deadline_s, time.monotonic() + APPLY_TIMEOUT_S)
         while True:

@@ -43,8 +43,10 @@ async def read_snapshot(connection: Connection, info: ClusterInfoResponse, read_
     """Lists the objects and the recent failures."""
     if not info.raft_index:  # this manager has no state to list
         return Snapshot(now_unix_ms(), info)
-    nodes, stacks = await _by_id(connection, Node), await _by_id(connection, Stack)
-    services, tasks = await _by_id(connection, Service), await _by_id(connection, Task)
+    nodes = await _by_id(connection, Node)
+    stacks = await _by_id(connection, Stack)
+    services = await _by_id(connection, Service)
+    tasks = await _by_id(connection, Task)
     # A task that failed for good keeps its output however long ago that was, so the events are limited by number.
     events = await read_events(last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
     return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks, events)
@@ -56,7 +58,8 @@ def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
     if not stack:
         return problems
     names = {each.annotations.name for each in snapshot.stacks.values()}
-    if stack not in names.union(map(snapshot.stack_name, snapshot.services.values())) and snapshot.info.raft_index:
+    names.update(map(snapshot.stack_name, snapshot.services.values()))
+    if stack not in names and snapshot.info.raft_index:  # A manager without any state cannot tell.
         raise NotFound(f"cannot show the status of the stack {stack}", "it was not found", "see `orch stack ls`")
     return with_causes(problems, lambda each: each.stack == stack or each.key == NO_LEADER)
 
@@ -82,7 +85,9 @@ async def explain_reference(
     found_kind, object_id, name = found
     snapshot = await with_autoscaling(connection, snapshot, object_id)
     notable = {"min_level": EVENT_LEVEL_CHANGE}
-    queries: list[dict[str, Any]] = [{"id": object_id, **({} if found_kind == "task" else notable)}]
+    queries: list[dict[str, Any]] = [{"id": object_id}]
+    if found_kind != "task":
+        queries[0] |= notable
     if found_kind in ("service", "stack"):
         queries.append({found_kind: name, **notable})
     if related := sorted(related_ids(snapshot, found_kind, object_id))[: defaults.FILTER_VALUES]:
@@ -100,22 +105,30 @@ def _resolve(snapshot: Snapshot, reference: str, kinds: list[Kind]) -> tuple[Kin
         known["service", key] = Names((key,), (name,), (name.removeprefix(f"{snapshot.stack_name(service)}_"),))
     known |= {("node", key): Names((key,), (snapshot.node_name(key),)) for key in snapshot.nodes}
     known |= {("stack", key): Names((key,), (each.annotations.name,)) for key, each in snapshot.stacks.items()}
-    tasks = best_matches(reference, snapshot.tasks.values() if "task" in kinds else (), task_names)
-    known |= {("task", task.id): task_names(task) for task in current_tasks(reference, tasks)}
-    candidates = (key for key in known if key[0] in kinds)
+    if "task" in kinds:
+        tasks = best_matches(reference, snapshot.tasks.values(), task_names)
+        known |= {("task", task.id): task_names(task) for task in current_tasks(reference, tasks)}
+    candidates = ((kind, key) for kind, key in known if kind in kinds)
     matches = best_matches(reference, candidates, known.__getitem__, shortest_prefix=SHORTEST_PREFIX)
     if len(matches) > 1:
-        names = ", ".join(f"{key[0]} {known[key].full[0]} ({key[1][:12]})" for key in matches[:5])
+        names = ", ".join(f"{kind} {known[kind, key].full[0]} ({key[:12]})" for kind, key in matches[:5])
         raise InvalidArgument(f"cannot explain {reference}", f"it is ambiguous: {names}", "use the full name or the ID")
-    return (*matches[0], known[matches[0]].full[0]) if matches else None
+    if not matches:
+        return None
+    kind, key = matches[0]
+    return kind, key, known[kind, key].full[0]
 
 
 async def _resolve_gone(read_events: _EventReader, reference: str, kinds: list[Kind]) -> tuple[Kind, str, str] | None:
     """Works like `_resolve` for the newest object of the past."""
-    for key in ("id", "service", "name") if len(reference) >= SHORTEST_PREFIX else ("service", "name"):
-        for event in reversed(await read_events(last=_EXPLAINED_EVENTS, **{key: reference}) if reference else ()):
+    if not reference:
+        return None
+    keys = ("id", "service", "name") if len(reference) >= SHORTEST_PREFIX else ("service", "name")
+    for key in keys:
+        for event in reversed(await read_events(last=_EXPLAINED_EVENTS, **{key: reference})):
             kind: Any = enum_word(ObjectKind, event.kind)
-            if kind in kinds and (key == "id" or reference in (event.object_name, _short_name(event))):
+            is_meant = key == "id" or reference in (event.object_name, _short_name(event))
+            if kind in kinds and is_meant:
                 return kind, event.object_id, event.object_name
     return None
 

@@ -77,13 +77,15 @@ async def read_usage(
         except ValueError as error:
             usage.errors[response.node_hostname] = str(error)
             continue
-        usage.nodes[response.node_id], usage.disk_size_bytes[response.node_id] = whole, result.disk_size_bytes
+        usage.nodes[response.node_id] = whole
+        usage.disk_size_bytes[response.node_id] = result.disk_size_bytes
         usage.curves.extend(parts)
     return usage
 
 
 def _curve(node_id: str, series: UsageSeries, steps: int) -> UsageCurve:
-    columns = [unpack(data) if (data := getattr(series, name)) else () for name in COLUMNS]
+    packed = [getattr(series, name) for name in COLUMNS]
+    columns = [unpack(data) if data else () for data in packed]
     if series.first_step + max(map(len, columns)) > steps:
         raise ValueError("the figures do not fit the period")
     return UsageCurve(node_id, series, *columns)

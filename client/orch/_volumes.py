@@ -93,9 +93,11 @@ class Volumes:
         if not is_local_driver(driver):
             raise InvalidArgument(f"invalid driver {driver!r}", "orch has no volume plugins", "use the local driver")
         if not name:
-            name, labels = os.urandom(32).hex(), {**(labels or {}), ANONYMOUS_LABEL: ""}
+            name = os.urandom(32).hex()
+            labels = {**(labels or {}), ANONYMOUS_LABEL: ""}
         create = calls.VolumeCreateCall(name=name, labels=labels, options=options, holds_data=holds_data and bool(node))
-        call, node = NodeCall(volume_create=create), node or (await ClusterHandle(self._connection).info()).node_id
+        call = NodeCall(volume_create=create)
+        node = node or (await ClusterHandle(self._connection).info()).node_id
         return (await call_nodes(self._connection, call, f"create the volume {name}", node))[0].result.volume_create
 
     async def prune(
@@ -136,17 +138,19 @@ class Volumes:
                 raise NotFound(what, f"node {node} does not have it", _LIST_ADVICE)
             return []
         responses = await self._ask(calls.VolumeListCall(name=name), "")
+        # The manager answers for an unreachable node from its records, with copies that are marked as unseen.
         responded = {
             each.node_id for each in responses if not any(v.is_unseen for v in each.result.volume_list.volumes)
         }
         nodes = await Nodes(self._connection).list()
         silent = sorted(each.description.hostname or each.id for each in nodes if each.id not in responded)
-        copies = [volume for volume in _volumes(responses) if volume.name == name and not volume.is_unseen]
-        if not copies and not missing_ok and not any(volume.name == name for volume in _volumes(responses)):
+        known = [volume for volume in _volumes(responses) if volume.name == name]
+        copies = [volume for volume in known if not volume.is_unseen]
+        if not known and not missing_ok:
             raise NotFound(what, "no reachable node has it" if silent else "no node has it", _LIST_ADVICE)
         _require_unused(copies, what)
-        for copy in _volumes(responses):
-            if copy.name == name and must_keep(copy.state):
+        for copy in known:
+            if must_keep(copy.state):
                 raise FailedPrecondition(what, *keep_refusal(name, copy.node_hostname or copy.node_id, copy.state))
         failures = []
         for copy in copies:
@@ -245,11 +249,12 @@ class Volumes:
         action = f"remove the volume {name}"
         (response,) = await ask_nodes(self._connection, call, action, node)
         error = response.result.error
-        if error.code == "UNAVAILABLE":
+        if error.code == Unavailable.code.name:
             name_of_node = response.node_hostname or node
             advice = f"repeat the command when it is back; if it is lost for good: orch node rm --force {name_of_node}"
             raise Unavailable(f"cannot {action}", f"node {name_of_node} is unreachable", advice)
-        if error.code and error.code not in ("NOT_FOUND", "INVALID_ARGUMENT"):  # no volume has an invalid name
+        is_absent = error.code in (NotFound.code.name, InvalidArgument.code.name)  # no volume has an invalid name
+        if error.code and not is_absent:
             raise from_call_error(error.code, error.message)
         return not error.code
 

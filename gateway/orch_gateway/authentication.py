@@ -20,13 +20,15 @@ from orch_proto import defaults
 from orch_proto.ca_pb2 import IssueServerCertificateResponse
 from orch_rpc.callers import USER_ROLES
 
+#: Starts the name of a client that uses the socket of a task.
+TASK_PREFIX: Final = "task:"
 _PEER_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred
 
 
 def unix_principal(listener: GatewayListener, client: socket.socket) -> Principal:
     """Returns the client of a Unix socket. The colon in its name cannot occur in the name of a certificate."""
     if listener.kind == "task":
-        return Principal(f"task:{listener.task_name}", UserRole(listener.role), listener.team)
+        return Principal(f"{TASK_PREFIX}{listener.task_name}", UserRole(listener.role), listener.team)
     credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
     pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
     try:
@@ -39,7 +41,8 @@ def unix_principal(listener: GatewayListener, client: socket.socket) -> Principa
 def certificate_principal(certificate: dict[str, Any], address: str) -> tuple[Principal, str]:
     """Returns the holder of a verified certificate, and why its requests must be refused, if they must."""
     subject = dict(attribute for attributes in certificate["subject"] for attribute in attributes)
-    name, role = subject["commonName"], USER_ROLES.get(subject.get("organizationalUnitName", ""))
+    name = subject["commonName"]
+    role = USER_ROLES.get(subject.get("organizationalUnitName", ""))
     if role is None:
         return Principal(f"node:{name}", UserRole.READ, address=address), "the certificate belongs to a node"
     uris = (value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI")

@@ -96,7 +96,10 @@ class Backend:
         """Raises `Unavailable` if a container that this node has not found may exist nevertheless."""
         if self._bypasses_manager:
             self.require_manager()
-        if not self.is_manager and (info := await self.node_info()).node_id and not info.knows_all_containers:
+        if self.is_manager:
+            return
+        info = await self.node_info()
+        if info.node_id and not info.knows_all_containers:
             why = "this node has restarted, and only a manager knows all of its containers"
             raise Unavailable(f"cannot look up container {reference}", why, "run the command on a manager")
 
@@ -118,7 +121,8 @@ class Backend:
         try:
             await self.client.cluster.report_refusal(action, f"{method} {path}", denial)
         except OrchError:
-            if not self._upstreams.logged_denials.delay_s(name, now := time.monotonic()):
+            now = time.monotonic()
+            if not self._upstreams.logged_denials.delay_s(name, now):
                 self._upstreams.logged_denials.charge(name, now)
                 log.warning("request.denied", caller=name, action=action, reason=str(denial))
 

@@ -163,6 +163,7 @@ class ConnectionTable:
                 plain, http_end = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
                 with plain:
                     await self._start_http(connection, http_end)
+                    # Without a transport, the connection was refused, and `sweep` will not close it.
                     limit_s = None if connection.transport else _READ_TIMEOUT_S
                     async with asyncio.timeout(limit_s):
                         await stream.relay(plain)
@@ -172,6 +173,7 @@ class ConnectionTable:
     ) -> tuple[HttpConnection, TlsStream] | None:
         host, port = client.getpeername()[:2]
         limit = defaults.GATEWAY_HANDSHAKES
+        # One host gets only a share, so that it cannot keep the others from connecting.
         if len(self._handshakes) >= limit or self._handshakes.count(host) >= limit // 8:
             return None
         client.settimeout(0)
@@ -236,7 +238,8 @@ class ConnectionTable:
         return ""
 
     def _warn(self, event: str, **fields: str) -> None:
-        if not self._warnings.delay_s(event, now := time.monotonic()):
+        now = time.monotonic()
+        if not self._warnings.delay_s(event, now):
             self._warnings.charge(event, now)
             log.warning(event, **fields)
 

@@ -52,7 +52,8 @@ class MirroredState:
         """The tasks of each service. Standalone containers are not among them."""
         grouped: dict[str, list[Task]] = {service_id: [] for service_id in self.services}
         for task in self.tasks.values():
-            grouped.get(task.service_id, []).append(task)
+            if task.service_id in grouped:
+                grouped[task.service_id].append(task)
         return grouped
 
     @cached_property
@@ -110,12 +111,14 @@ class Mirror:
             return self._state
         async with self._lock:
             old = self._state
-            if old.followed is not None and (missing := frozenset(service_ids) - old.followed):
-                followed = old.followed | missing if len(old.followed | missing) <= _FOLLOWED_SERVICES else None
-                tasks = await _tasks(backend, {}, "", followed and missing)
-                self._state = replace(
-                    old, tasks={**old.tasks, **tasks} if followed else tasks, followed=followed, rendered={}
-                )
+            if old.followed is None or old.followed.issuperset(service_ids):
+                return old  # Another request has loaded them meanwhile.
+            followed = old.followed.union(service_ids)
+            if len(followed) <= _FOLLOWED_SERVICES:
+                added = await _tasks(backend, {}, "", followed - old.followed)
+                self._state = replace(old, tasks={**old.tasks, **added}, followed=followed, rendered={})
+            else:
+                self._state = replace(old, tasks=await _tasks(backend, {}, "", None), followed=None, rendered={})
         return self._state
 
 
@@ -133,18 +136,20 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
     services, revision = await client.services.refresh(old.services, old.revision)
     if revision == old.revision:
         return old
-    followed = old.followed and old.followed.intersection(services)
+    followed = None if old.followed is None else old.followed.intersection(services)
     tasks, (networks, _), (nodes, _), cluster = await asyncio.gather(
         _tasks(backend, old.tasks, old.revision, followed),
         client.networks.refresh(old.networks, old.revision),
         client.nodes.refresh(old.nodes, old.revision),
         client.cluster.get(stale=True),  # the manager has just confirmed its state
     )
-    rendered = {
-        key: text
-        for key, text in (old.rendered.items() if networks == old.networks else ())
-        if services.get(key) is old.services.get(key) and tasks.get(key) is old.tasks.get(key)
-    }
+    rendered = {}
+    if networks == old.networks:  # The JSON of services and tasks also depends on the networks.
+        rendered = {
+            key: text
+            for key, text in old.rendered.items()
+            if services.get(key) is old.services.get(key) and tasks.get(key) is old.tasks.get(key)
+        }
     versions = {key: _equal_versions(service, old) for key, service in services.items()}
     return MirroredState(revision, services, tasks, followed, networks, nodes, cluster, rendered, versions)
 

@@ -42,7 +42,8 @@ class GatewayServer:
     ) -> None:
         self._upstreams = Upstreams(run_dir)
         self._tls = TlsContexts(self._upstreams.sockets.manager_socket, tls_names)
-        origins, sockets = Origins(tls_names, page_url), self._upstreams.sockets
+        origins = Origins(tls_names, page_url)
+        sockets = self._upstreams.sockets
         certificate = PageCertificate(sockets, origins.names, page_files)
         self._page = PageServer(Sessions(sockets.client(), has_certificate=False), origins, certificate)
         self._stopping = asyncio.Event()
@@ -77,9 +78,10 @@ class GatewayServer:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop)
         loop.add_reader(channel, self._receive, channel)
-        while not self._stopping.is_set() and (
-            (unused_s := self._connections.sweep()) < idle_s or self._connections.has_pending_input(channel)
-        ):
+        while not self._stopping.is_set():
+            unused_s = self._connections.sweep()
+            if unused_s >= idle_s and not self._connections.has_pending_input(channel):
+                break
             await wait_for_event(self._connections.in_use, idle_s - unused_s)
             await wait_for_event(self._stopping, until_tick_s(min(idle_s, _SWEEP_INTERVAL_S)))
         # Nothing is awaited between the last sweep and here, so an idle exit cannot drop an accepted connection.
@@ -111,7 +113,8 @@ class GatewayServer:
     ) -> web.StreamResponse:
         """Answers repeated polls before routing, which is a large part of their cost."""
         connection = self._connections[request.protocol]
-        if connection.refusal or (response := mirrors.repeat(request, connection.principal)) is None:
+        response = None if connection.refusal else mirrors.repeat(request, connection.principal)
+        if response is None:
             return await route(request)
         connection.end_request()
         return response

@@ -47,10 +47,13 @@ def local_inputs(build: Build, stop: threading.Event | None = None) -> Iterator[
         def directory(context: str, *files: str) -> str:
             if is_remote(context):
                 return _fetch(context, _temporary_directory(cleanup), files, check_out)
-            return context and os.path.abspath(context)
+            return os.path.abspath(context) if context else ""
 
         dockerfile = build.dockerfile or "Dockerfile"
-        context = directory(build.context, *(() if build.inline or os.path.isabs(dockerfile) else (dockerfile,)))
+        if build.inline or os.path.isabs(dockerfile):
+            context = directory(build.context)
+        else:
+            context = directory(build.context, dockerfile)
         named = {**build.named, **{name: directory(value) for name, value in build.directories.items()}}
         yield replace(build, context=context, dockerfile=os.path.join(context, dockerfile), agents=agents, named=named)
 
@@ -66,7 +69,9 @@ def _run(
                 output = process.communicate(timeout=_STOP_POLL_S)
                 return subprocess.CompletedProcess(command, process.returncode, *output)
         process.kill()
-    raise Cancelled("the build was cancelled") if stop.is_set() else subprocess.TimeoutExpired(command, timeout)
+    if stop.is_set():
+        raise Cancelled("the build was cancelled")
+    raise subprocess.TimeoutExpired(command, timeout)
 
 
 def _temporary_directory(cleanup: ExitStack) -> Path:

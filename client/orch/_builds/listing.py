@@ -19,6 +19,8 @@ from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 from orch_rpc.errors import Cancelled, InvalidArgument
 
 Entry = list[str | int]
+#: The path and status of each directory, outermost first.
+_Parents = tuple[tuple[str, os.stat_result], ...]
 
 IGNORE_FILE = ".dockerignore"
 _IGNORE_BYTES = 1024 * 1024
@@ -61,7 +63,8 @@ def list_directory(
         for path, status, target in _walk(directory, rules, used, stop):
             mode, changed_ns = status.st_mode, status.st_ctime_ns
             if sys.platform == "win32":  # As in Docker, all files are executable. st_ctime is the creation there.
-                mode, changed_ns = mode & ~0o022 | 0o111, max(changed_ns, status.st_mtime_ns)
+                mode = mode & ~0o022 | 0o111
+                changed_ns = max(changed_ns, status.st_mtime_ns)
             entry: Entry = [path, mode, max(0, status.st_mtime_ns)]
             if stat.S_ISREG(mode):
                 size += status.st_size
@@ -84,15 +87,16 @@ def _walk(
 ) -> Iterator[tuple[str, os.stat_result, str]]:
     """Yields the path, status and link target of each entry to send. Skips sockets, pipes and devices."""
     #: A stack of directories to scan, each with its ignored parents, which a negated pattern may include again.
-    pending: list[tuple[str, tuple[tuple[str, os.stat_result], ...]]] = [("", ())]
-    needed = set()
+    pending: list[tuple[str, _Parents]] = [("", ())]
+    listed_parents = set()
+    has_exceptions = rules is not None and rules.has_exceptions
     while pending:
         if stop and stop.is_set():
             raise Cancelled("the build was cancelled")
-        current, above = pending.pop()
+        current, ignored_parents = pending.pop()
         with os.scandir(f"{directory}/{current}") as scan:
             found = sorted(scan, key=lambda entry: entry.name)
-        below = []
+        below: list[tuple[str, _Parents]] = []
         for entry in found:
             path = f"{current}/{entry.name}" if current else entry.name
             if used is not None and path not in used:
@@ -101,11 +105,13 @@ def _walk(
             kind = stat.S_IFMT(status.st_mode)
             is_kept = rules is None or not rules.ignores(path)
             if is_kept and kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
-                for parent, parent_status in above:
-                    if parent not in needed:
-                        needed.add(parent)
+                for parent, parent_status in ignored_parents:
+                    if parent not in listed_parents:
+                        listed_parents.add(parent)
                         yield parent, parent_status, ""
                 yield path, status, os.readlink(entry.path) if kind == stat.S_IFLNK else ""
-            if kind == stat.S_IFDIR and (is_kept or (rules is not None and rules.has_exceptions)):
-                below.append((path, () if is_kept else (*above, (path, status))))
+            if kind == stat.S_IFDIR and is_kept:
+                below.append((path, ()))
+            elif kind == stat.S_IFDIR and has_exceptions:
+                below.append((path, (*ignored_parents, (path, status))))
         pending += reversed(below)

@@ -82,7 +82,7 @@ def _request(
 def _list_contexts(
     directories: Mapping[str, str], dockerfile: str, dockerfile_text: str, stop: threading.Event | None
 ) -> dict[str, dict[str, Any]]:
-    """Returns the listing of each build context, by name."""
+    """Returns the listing of each build context, by name. The name of the main context is empty."""
     owner = _cache_owner()
     listings: dict[str, dict[str, Any]] = {}
     for name, directory in directories.items():
@@ -92,9 +92,8 @@ def _list_contexts(
         if not os.path.isdir(directory):
             raise InvalidArgument(f"cannot build from {directory}", "no such directory", "correct the path")
         rules = read_ignore_rules(directory, os.path.join(directory, "Dockerfile") if name else dockerfile)
-        used = None
-        if name and (patterns := copied_patterns(dockerfile_text, name)):
-            used = UsedPaths(directory, patterns)
+        patterns = copied_patterns(dockerfile_text, name) if name else None
+        used = UsedPaths(directory, patterns) if patterns else None
         listings[name] = {"folder": directory, "owner": owner, "entries": list_directory(directory, rules, used, stop)}
     return listings
 
@@ -121,7 +120,8 @@ def parse_event(fields: object) -> BuildEvent:
 def _failure(fields: object, what: str) -> OrchError:
     match fields:
         case {"code": str(code), "message": str(message)}:
-            return type(from_call_error(code, ""))(what, message)
+            error_type = type(from_call_error(code, ""))
+            return error_type(what, message)
     raise SessionBroken("the node sent an invalid failure")
 
 
@@ -138,8 +138,10 @@ def _send_file(session: BuildSession, directory: str, entry: Entry) -> None:
     try:
         descriptor = os.open(path, _READ_FLAGS)
         try:
-            while len(data := os.read(descriptor, protocol.PART_BYTES)) == protocol.PART_BYTES:
+            data = os.read(descriptor, protocol.PART_BYTES)
+            while len(data) == protocol.PART_BYTES:
                 session.send(protocol.PART, data)
+                data = os.read(descriptor, protocol.PART_BYTES)
             session.send(protocol.LAST, data)
         finally:
             os.close(descriptor)

@@ -27,7 +27,8 @@ def agent_path(name: str, path: str) -> str:
     what = f"--ssh {name}={path}" if path else f"--ssh {name}"
     if sys.platform == "win32":
         raise InvalidArgument(what, "forwarding an agent needs Linux or macOS", "use --secret, or WSL")
-    if not (path := path or os.environ.get("SSH_AUTH_SOCK", "")):
+    path = path or os.environ.get("SSH_AUTH_SOCK", "")
+    if not path:
         raise InvalidArgument(what, "SSH_AUTH_SOCK is not set", 'start an agent: eval "$(ssh-agent)"; ssh-add')
     try:
         is_socket = stat.S_ISSOCK(os.stat(path).st_mode)

@@ -109,7 +109,8 @@ async def _run_session(
     on_registries: Callable[[list[str]], object],
 ) -> str:
     """Runs the session in a thread, because it reads files. Cancelling ends the thread, and with it the build."""
-    loop, stop = asyncio.get_running_loop(), threading.Event()
+    loop = asyncio.get_running_loop()
+    stop = threading.Event()
 
     async def deliver(event: BuildEvent) -> None:
         if on_event and not stop.is_set():

@@ -78,7 +78,8 @@ class UsedPaths:
 
     def _resolve(self, path: str, name: str) -> str:
         """Resolves a directory entry to its final path, recording each path along the way."""
-        pending, links = [name], 0
+        pending = [name]
+        links = 0
         while pending and links <= _LINKS_MAX:
             name = pending.pop()
             if name == "..":

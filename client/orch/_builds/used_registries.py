@@ -20,14 +20,17 @@ _SOURCE = re.compile(r"[-,=]from=([^,]+)")
 
 def used_registries(request: Mapping[str, Any]) -> list[str]:
     """Returns the registries of the images that an encoded build request names."""
-    named = request.get("images", {})
-    images = set(_images(request["dockerfile"], request.get("build_args", {}))) - {*named, *request.get("folders", ())}
-    return sorted(set(map(registry_of, (*images, *named.values(), *request.get("cache_from", ())))))
+    image_contexts = request.get("images", {})
+    context_names = {*image_contexts, *request.get("folders", ())}
+    # A named context takes the place of the image with that name.
+    images = set(_images(request["dockerfile"], request.get("build_args", {}))) - context_names
+    images.update(image_contexts.values(), request.get("cache_from", ()))
+    return sorted({registry_of(image) for image in images})
 
 
 def _images(dockerfile: str, build_args: Mapping[str, str]) -> Iterator[str]:
     """Yields the sources of FROM and ``from=`` that are not stages."""
-    global_args = variables = dict(build_args)
+    global_args = variables = dict(build_args)  # An ARG before the first FROM is global.
     stages = {"scratch"}
     for line in joined_lines(dockerfile).splitlines():
         with contextlib.suppress(ValueError):  # the node reports invalid instructions
@@ -40,7 +43,8 @@ def _images(dockerfile: str, build_args: Mapping[str, str]) -> Iterator[str]:
                             variables[name] = expand(default, variables)
                 case "FROM":
                     base, *alias = words[len(flags) :]
-                    if (image := expand(base, global_args)).lower() not in stages:
+                    image = expand(base, global_args)
+                    if image.lower() not in stages:
                         yield image
                     stages.update(name.lower() for name in alias[1:])
                     variables = dict(global_args)

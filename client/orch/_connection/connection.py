@@ -58,7 +58,8 @@ class Connection:
         team: str | None = None,
     ) -> None:
         self._channel = cast("grpc.aio.Channel", _CallDefaults(channel, metadata))
-        self._plain_channel, self._metadata = channel, metadata
+        self._plain_channel = channel
+        self._metadata = metadata
         self.on_notice = on_notice
         self.local_socket = local_socket
         self._team = team

@@ -115,7 +115,9 @@ class _Watchdog:
         try:
             yield
         except asyncio.CancelledError:
-            if (task := asyncio.current_task()) and task.cancelling():
+            # gRPC raises this too when the channel is closed, or when the watchdog cancels the call.
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
                 raise
             _check_open(self._channel)
             if not watching.done():
@@ -191,12 +193,13 @@ class FailoverChannel:
             return True
         found = await self._first_working(stale=self._stale) or await self._first_working(stale=True)
         if found:
-            self._current, self._failed = found, ""
+            self._current = found
+            self._failed = ""
         return bool(found)
 
     async def _first_working(self, *, stale: bool) -> str:
         """Probes the managers with staggered starts (as in RFC 8305), so that a silent one costs little time."""
-        waiting = sorted(self._channels, key=lambda name: name == self._failed)
+        waiting = sorted(self._channels, key=lambda name: name == self._failed)  # the one that has failed comes last
         probes: dict[asyncio.Task[bool], str] = {}
         try:
             while waiting or probes:
@@ -242,7 +245,10 @@ class FailoverChannel:
                     with CancellationGuard():
                         return await attempt(self._current, request, options)
                 except (Unavailable, grpc.aio.AioRpcError) as error:
-                    if not _is_unavailable(error) or not await self.select() or self._current in tried:
+                    if not _is_unavailable(error):
+                        raise
+                    has_untried_manager = await self.select() and self._current not in tried
+                    if not has_untried_manager:
                         raise
 
         return invoke
@@ -253,7 +259,8 @@ class FailoverChannel:
         async def invoke(request: Any, **options: Any) -> AsyncIterator[Any]:
             if self._failed:
                 await self.select()
-            manager, channel = self._current, self._channels[self._current]
+            manager = self._current
+            channel = self._channels[self._current]
             watchdog = _Watchdog(
                 manager, channel, self._on_notice, stale=self._stale, can_resume=_is_subscription(request)
             )
@@ -270,14 +277,16 @@ class FailoverChannel:
         async def invoke(requests: AsyncIterator[Any], **options: Any) -> AsyncGenerator[Any, None]:
             if self._failed:
                 await self.select()
-            manager, channel = self._current, self._channels[self._current]
+            manager = self._current
+            channel = self._channels[self._current]
             watchdog = _Watchdog(manager, channel, self._on_notice, stale=self._stale, can_resume=False)
             watchdog.answered_s = self._answered_s
 
             async def counted(source: AsyncIterator[Any]) -> AsyncIterator[Any]:
                 async for request in source:
                     # Keystrokes fit into the socket buffer of a frozen manager, so only bulk data counts.
-                    watchdog.messages += request.ByteSize() >= _BULK_BYTES
+                    if request.ByteSize() >= _BULK_BYTES:
+                        watchdog.messages += 1
                     yield request
 
             call = channel.stream_stream(path, **codecs)(counted(requests), **options)
@@ -345,7 +354,8 @@ class WriteReportingChannel:
                 response = await call
             except grpc.aio.AioRpcError as error:
                 details = error.details() or ""
-                if not _is_unavailable(error) or is_from_orch(details) or never_connected(details):
+                was_interrupted = _is_unavailable(error) and not is_from_orch(details) and not never_connected(details)
+                if not was_interrupted:
                     raise
                 raise outcome_unknown(
                     Unavailable("lost contact with the cluster", "the connection was closed")
@@ -362,8 +372,6 @@ def _is_unavailable(error: Unavailable | grpc.aio.AioRpcError) -> bool:
 
 def _is_subscription(request: object) -> bool:
     """Returns whether a stream runs indefinitely. Callers reopen such streams after a failure."""
-    return (
-        request.options.follow
-        if isinstance(request, LogsRequest)
-        else isinstance(request, WatchRequest | EventsRequest)
-    )
+    if isinstance(request, LogsRequest):
+        return request.options.follow
+    return isinstance(request, WatchRequest | EventsRequest)

@@ -46,8 +46,11 @@ _KEPT_LINES: Final = 50
 def ssh_arguments(url: str, *, daemon: bool = False) -> list[str]:
     """Returns the arguments of ssh for an address, or raises `InvalidArgument`."""
     login, path = parse_ssh_url(url)
-    remote = ["orch", *(["--host", path] if path else []), "system", "dial-stdio"]
-    return [*login, shlex.join(remote + ["--daemon"] * daemon)]
+    remote = ["orch", "--host", path] if path else ["orch"]
+    remote += ["system", "dial-stdio"]
+    if daemon:
+        remote.append("--daemon")
+    return [*login, shlex.join(remote)]
 
 
 @asynccontextmanager
@@ -65,7 +68,8 @@ async def ssh_channel(
     if (program := shutil.which("ssh")) is None:
         raise Unavailable(f"cannot connect to {url}", "there is no ssh on PATH", "install an OpenSSH client")
     with tempfile.TemporaryDirectory(prefix="orch-") as directory, socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(path := f"{directory}/ssh.sock")
+        path = f"{directory}/ssh.sock"
+        listener.bind(path)
         listener.listen()
         listener.settimeout(0)
         tunnel = _Tunnel(url, [program, *ssh_arguments(url, daemon=daemon)], listener, on_notice)
@@ -138,16 +142,21 @@ class _Tunnel:
                     lines.clear()
                 continue
             if text := line.partition(REPORT_MARK)[2]:
-                try:
-                    report = json.loads(text)
-                    if "login" in report:
-                        return os.fsdecode(os.fsencode(report["login"]))
-                    error = PermissionDenied if report["is_denied"] else Unavailable
-                    raise error(self._what, str(report["why"]), str(report["advice"]))
-                except (ValueError, LookupError, TypeError, RecursionError) as invalid:
-                    raise Unavailable(self._what, "its answer is not valid", "run `orch version` there") from invalid
-            lines += filter(None, [line.strip()])
+                return self._parse_report(text)
+            if line.strip():
+                lines.append(line.strip())
         if await ssh.wait() == _COMMAND_NOT_FOUND:
             raise Unavailable(self._what, "orch is not installed there, or not on PATH", "run deploy/install.sh on it")
         why = "; ".join(list(lines)[-5:]) or f"ssh exited with {ssh.returncode}"
         raise Unavailable(self._what, why, "check that you can log in there with ssh, and run `orch version`")
+
+    def _parse_report(self, text: str) -> str:
+        """Returns the user's name from a report of ``dial-stdio``, or raises the error that it describes."""
+        try:
+            report = json.loads(text)
+            if "login" in report:
+                return os.fsdecode(os.fsencode(report["login"]))  # refuses a name that `connect` could not encode
+            error = PermissionDenied if report["is_denied"] else Unavailable
+            raise error(self._what, str(report["why"]), str(report["advice"]))
+        except (ValueError, LookupError, TypeError, RecursionError) as invalid:
+            raise Unavailable(self._what, "its answer is not valid", "run `orch version` there") from invalid

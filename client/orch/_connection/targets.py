@@ -23,7 +23,8 @@ def default_host() -> str:
 
     For a user other than root, this is their rootless daemon if it is running or there is no system daemon.
     """
-    run_dir, runtime = _SYSTEM_RUN_DIR, os.environ.get("XDG_RUNTIME_DIR", "")
+    run_dir = _SYSTEM_RUN_DIR
+    runtime = os.environ.get("XDG_RUNTIME_DIR", "")
     if sys.platform == "linux" and os.geteuid() != 0 and runtime.startswith("/"):
         own = os.path.join(runtime, "orch")
         if os.path.exists(os.path.join(own, DAEMON_SOCKET)) or not os.path.exists(_SYSTEM_RUN_DIR):
@@ -45,10 +46,14 @@ def find_target(host: str | Context = "") -> str | Context:
         return host
     contexts = ContextStore()
     text = host or os.environ.get(HOST_VARIABLE, "")
-    if not text and (text := contexts.current()) != DEFAULT_CONTEXT:
-        return contexts.load(text)
-    text = default_host() if text == DEFAULT_CONTEXT else text
-    if (path := text.removeprefix("unix://")).startswith("/"):
+    if not text:
+        text = contexts.current()
+        if text != DEFAULT_CONTEXT:
+            return contexts.load(text)
+    if text == DEFAULT_CONTEXT:
+        text = default_host()
+    path = text.removeprefix("unix://")
+    if path.startswith("/"):
         return path
     if text.startswith(SSH_SCHEME):
         return Context("ssh", (text,))
@@ -83,13 +88,12 @@ def daemon_socket(host: str | Context = "") -> str:
 def _context_for(address: str, contexts: ContextStore) -> Context:
     """Returns the context for an address: one that lists it, or else the current one, or else the only one."""
     endpoint = str(parse_address(address))
-    candidates, current = [each for each in contexts.load_intact() if not each.ssh_url], contexts.current()
-    found = (
-        [each for each in candidates if endpoint in each.endpoints and each.name == current]
-        or [each for each in candidates if endpoint in each.endpoints]
-        or [each for each in candidates if each.name == current]
-        or (candidates if len(candidates) == 1 else [])
-    )
+    candidates = [each for each in contexts.load_intact() if not each.ssh_url]
+    current = contexts.current()
+    candidates.sort(key=lambda each: each.name != current)  # The current one wins if several list the address.
+    found = [each for each in candidates if endpoint in each.endpoints]
+    if not found:
+        found = [each for each in candidates if each.name == current or len(candidates) == 1]
     if not found:
         raise NotFound(
             f"cannot use the host tcp://{address}",

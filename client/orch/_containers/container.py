@@ -47,6 +47,11 @@ def _exit_code_of(task: Task) -> int:
     return exit_code(task) if status.HasField("exit_code") or status.started_at_unix_ms else _EXIT_NOT_RUN
 
 
+def _without_supervisor_prefix(error: str) -> str:
+    """Drops "container ID did not start", for display only. Stored tasks and nodes of 0.1.0 have only this text."""
+    return error.rpartition(" did not start: ")[2]
+
+
 class Container:
     """A standalone container and its operations. Get one from `Containers.create` or `Containers.open`.
 
@@ -248,10 +253,11 @@ class Container:
             return
 
         def is_applied() -> bool:
-            is_known = self.task.spec.resources == self.service.spec.task.resources
-            return not is_running(self.task) or (
-                is_known and self.task.status.limits.version == self.task.limits_version
-            )
+            task = self.task
+            if not is_running(task):
+                return True
+            has_new_limits = task.spec.resources == self.service.spec.task.resources
+            return has_new_limits and task.status.limits.version == task.limits_version
 
         await self.wait_until(is_applied, timeout_s=PATIENCE_S)  # A silent node applies them when it returns.
         if error := self.task.status.limits.error:
@@ -291,7 +297,8 @@ class Container:
             if new_run:
                 spec.task.force_update += 1
                 spec.task.standalone.is_restart = is_restart
-            spec.task.standalone.stop_signal, spec.task.standalone.stays_stopped = stop_signal, False
+            spec.task.standalone.stop_signal = stop_signal
+            spec.task.standalone.stays_stopped = False
             spec.task.standalone.ClearField("stop_grace_ms")
             if grace_ms is not None:
                 spec.task.standalone.stop_grace_ms = grace_ms if 0 <= grace_ms < FOREVER_MS else FOREVER_MS
@@ -331,7 +338,7 @@ class Container:
             await self._set_state(types.TASK_STATE_SHUTDOWN, "KILL", 0)
 
     def _failure(self, task: Task) -> ContainerNotStartedError:
-        reason = task.status.error.rpartition(" did not start: ")[2] or self.service.fault
+        reason = _without_supervisor_prefix(task.status.error) or self.service.fault
         reason = reason or task.status.message or "it was removed"
         error = ContainerNotStartedError(f"cannot start container {self.name}", reason)
         error.exit_code = _exit_code_of(task)

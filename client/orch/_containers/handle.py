@@ -175,7 +175,8 @@ class Containers:
         exposed = Document(json.loads(image.config_json)).child("config").child("ExposedPorts").raw
 
         def edit(spec: ServiceSpec) -> None:
-            spec.task.force_update += publish_exposed_ports(spec, exposed)
+            if publish_exposed_ports(spec, exposed):
+                spec.task.force_update += 1  # The run that has been prepared lacks these ports.
 
         await container.edit(edit)
         await container.prepare()
@@ -213,10 +214,12 @@ class Containers:
     async def find_id(self, reference: str) -> str | None:
         """Returns the full ID of the container with a name, ID or task ID, or None if there is none."""
         with suppress(NotFound):
-            if is_standalone(service := await Services(self._connection).get(reference)):
+            service = await Services(self._connection).get(reference)
+            if is_standalone(service):
                 return service.id
         with suppress(NotFound):
-            if is_standalone(task := await Tasks(self._connection).get(reference)):
+            task = await Tasks(self._connection).get(reference)
+            if is_standalone(task):
                 return task.service_id
         return None
 

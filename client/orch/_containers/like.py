@@ -17,7 +17,8 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 
 def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
     """Returns the spec of a container with a service's settings. Those that a container's spec sets replace them."""
-    spec, model = copy.deepcopy(overrides), service.spec.task
+    spec = copy.deepcopy(overrides)
+    model = service.spec.task
     task = spec.task
     task.standalone.like_service_id = service.id
     # The stack's registry credentials apply.
@@ -39,6 +40,7 @@ def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
 
 
 def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
+    """Merges the overrides into a service's container. `MergeFrom` appends to lists, so replaced items go first."""
     container, given = copy.deepcopy(model), copy.deepcopy(overrides)
     for name in ("tty", "open_stdin", "healthcheck", "post_start", "pre_stop", "pull_policy"):
         container.ClearField(name)

@@ -52,7 +52,8 @@ async def set_attachment(
     connection: Connection, service: Service, network: Network, attachment: types.NetworkAttachmentConfig | None
 ) -> None:
     """Adds an attachment to a network, or removes it if `attachment` is None."""
-    name, network_name = service.spec.annotations.name, network.spec.annotations.name
+    name = service.spec.annotations.name
+    network_name = network.spec.annotations.name
     what = f"cannot connect {name} to {network_name}" if attachment else f"cannot disconnect {name} from {network_name}"
 
     def edit(spec: ServiceSpec) -> None:
@@ -68,7 +69,8 @@ async def set_attachment(
         else:
             raise FailedPrecondition(what, "it is not connected")
         # A container that has not been started is prepared again.
-        spec.task.force_update += spec.standalone_state == types.TASK_STATE_READY
+        if spec.standalone_state == types.TASK_STATE_READY:
+            spec.task.force_update += 1
 
     if not is_standalone(service):
         await Services(connection).edit(service.id, edit)

@@ -9,7 +9,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.evaluation import ServiceConvergence, without_tasks
 from orch._convergence.wait import Outcome, Progress
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, AtomicRelease, ReleaseFailure, Stack
 from orch_rpc.errors import Unavailable
@@ -21,7 +21,10 @@ _VERDICT_WAIT_S: Final = 45
 
 def atomic_of(stack: Stack, number: int) -> AtomicRelease:
     """Returns what the leader has stored about an atomic version."""
-    return next((each.atomic for each in (stack.current, *stack.history) if each.number == number), AtomicRelease())
+    for version in (stack.current, *stack.history):
+        if version.number == number:
+            return version.atomic
+    return AtomicRelease()
 
 
 async def follow_atomic(
@@ -38,7 +41,9 @@ async def follow_atomic(
         number: the version.
         timeout_s: the time limit.
     """
-    end_s, read_at_s, stack = time.monotonic() + timeout_s + _VERDICT_WAIT_S, 0.0, Stack()
+    end_s = time.monotonic() + timeout_s + _VERDICT_WAIT_S
+    read_at_s = 0.0
+    stack = Stack()
     while True:
         async with aclosing(follow(max(POLL_S, end_s - time.monotonic()))) as updates:
             async for progress in updates:
@@ -48,8 +53,9 @@ async def follow_atomic(
                     read_at_s = time.monotonic() + POLL_S
                     with suppress(Unavailable):  # the wait reports that
                         stack = await read()
-                if atomic_of(stack, number).HasField("failure"):
-                    yield _given_up(progress, atomic_of(stack, number).failure)
+                atomic = atomic_of(stack, number)
+                if atomic.HasField("failure"):
+                    yield _given_up(progress, atomic.failure)
                     return
                 if not progress.outcome:
                     yield progress
@@ -60,13 +66,13 @@ async def follow_atomic(
         if is_decided or progress.outcome is Outcome.CONVERGED or time.monotonic() >= end_s:
             yield progress
             return
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_S)  # The wait has failed, but the leader has yet to decide.
 
 
 def _given_up(progress: Progress, failure: ReleaseFailure) -> Progress:
     """Keeps only the service that has failed. The progress of the others may be that of the rollback."""
     failed = ServiceConvergence.FAILED
-    unknown = ServiceProgress(failure.service, 0, 0, 0, failed)
+    unknown = without_tasks(failure.service, failed)
     service = next((each for each in progress.services if each.name == failure.service), unknown)
     service = replace(service, verdict=failed, reason=failure.reason, failing_task=failure.task_id)
     return replace(progress, services=[service], outcome=Outcome.ROLLED_BACK)

@@ -2,12 +2,15 @@
 
 A service has converged when the desired number of tasks are RUNNING with the current spec, all other tasks have exited,
 and no update is in progress (SwarmKit's ``design/task_model.md``).
+
+Counting tasks shows how far a service has come, but not whether a release has worked. The leader judges that, and
+`verdicts` combines the two. Here a task is *live* until it is told to stop, and *current* if it has the present spec.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -132,15 +135,17 @@ class ServiceProgress:
     @property
     def state(self) -> str:
         """The state as shown to the user."""
-        if self.unfinished and self.verdict is ServiceConvergence.CONVERGED:
+        if self.verdict is not ServiceConvergence.CONVERGED:
+            return str(self.verdict.value)
+        if self.unfinished:
             return "still running"
-        if self.is_scheduled and self.verdict is ServiceConvergence.CONVERGED:
+        if self.is_scheduled:
             return self.reason
-        if self.is_skipped and self.verdict is ServiceConvergence.CONVERGED:
+        if self.is_skipped:
             return "completed earlier"
-        if self.is_idle and self.verdict is ServiceConvergence.CONVERGED:
+        if self.is_idle:
             return "idle"
-        return "completed" if self.completed and self.verdict is ServiceConvergence.CONVERGED else self.verdict.value
+        return "completed" if self.completed else self.verdict.value
 
 
 _BY_UPDATE: Final = {
@@ -161,17 +166,21 @@ STALLED: Final = {
 }
 
 
+def without_tasks(name: str, verdict: ServiceConvergence, reason: str = "") -> ServiceProgress:
+    """Returns the progress of a service whose tasks are not counted."""
+    return ServiceProgress(name, desired=0, running=0, restarts=0, verdict=verdict, reason=reason)
+
+
 def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
     """Returns the progress of a service, given all its tasks, including old ones, and the nodes that are down."""
     if is_scheduled(service) and not service.fault:  # no change waits for its runs
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
         verdict = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
-        return ServiceProgress(
-            service.spec.annotations.name, 0, 0, 0, verdict, describe_schedule(service), is_scheduled=True
-        )
+        progress = without_tasks(service.spec.annotations.name, verdict, describe_schedule(service))
+        return replace(progress, is_scheduled=True)
     progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
     if service.is_skipped and service.update_status.state not in _BY_UPDATE:
-        progress = ServiceProgress(progress.name, 0, 0, 0, ServiceConvergence.CONVERGED, is_skipped=True)
+        progress = replace(without_tasks(progress.name, ServiceConvergence.CONVERGED), is_skipped=True)
     progress = _with_counts(progress, service, tasks, down)
     if service.fault:
         return replace(progress, verdict=ServiceConvergence.FAILED, reason=service.fault, failing_task="")
@@ -194,7 +203,7 @@ def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str,
     running = count_tasks(service, tasks, down).running
     verdict = ServiceConvergence.FAILED if service.fault else ServiceConvergence.WORKING
     reason = service.fault or (waiting_to_stop(left) if left else "being removed")
-    return ServiceProgress(service.spec.annotations.name, 0, running, 0, verdict, reason, stopping=running)
+    return replace(without_tasks(service.spec.annotations.name, verdict, reason), running=running, stopping=running)
 
 
 def waiting_to_stop(tasks: Sequence[Task]) -> str:
@@ -226,7 +235,8 @@ def _with_unreachable(
     # An update replaces an old task wherever it is, unless its slot is the node itself.
     stay = {task.id for task in away if is_global(service) or is_current(task, service)}
     others = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING and task.id not in stay]
-    if len(others) > (0 if is_job(service) else progress.up_to_date):
+    settled = 0 if is_job(service) else progress.up_to_date  # A running task of a job has yet to complete.
+    if len(others) > settled:
         return progress
     node = down[away[0].node_id]
     names = one_or_count([short_name(task) for task in away if task.node_id == node.id])
@@ -234,50 +244,74 @@ def _with_unreachable(
     return replace(progress, verdict=ServiceConvergence.UNREACHABLE, reason=reason, failing_task="")
 
 
-def _evaluate_replicas(service: Service, tasks: Iterable[Task], down: Mapping[str, Node]) -> ServiceProgress:
-    live: list[Task] = []
-    ended: list[Task] = []
-    for task in tasks:
-        (live if task.desired_state <= TASK_STATE_RUNNING else ended).append(task)
-    if service.update_status.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
+@dataclass(frozen=True, slots=True)
+class _Replicas:
+    """The tasks of a service that is not a job, sorted by what they mean for a wait."""
+
+    #: Those that have not been told to stop.
+    live: list[Task]
+    #: Those that have.
+    ended: list[Task]
+    #: The live tasks that no rollout will replace.
+    current: list[Task]
+    #: How many of the current tasks run on nodes that are up.
+    running: int
+    #: The completed tasks that the restart policy will not replace.
+    done: list[Task]
+    #: The failed tasks that it will not replace.
+    exhausted: list[Task]
+
+
+def _sort_replicas(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> _Replicas:
+    state = service.update_status.state
+    live = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING]
+    ended = [task for task in tasks if task.desired_state > TASK_STATE_RUNNING]
+    if state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
         # A start-first update that tolerates failures keeps the old task if its replacement fails.
-        failed = {slot_of(task) for task in not_restarted(service, [], ended)[1]}
-        live = [task for task in live if is_current(task, service) or slot_of(task) not in failed]
+        _, failed = not_restarted(service, [], ended)
+        failed_slots = {slot_of(task) for task in failed}
+        live = [task for task in live if is_current(task, service) or slot_of(task) not in failed_slots]
     current = [task for task in live if is_current(task, service)]
-    if service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED):
+    if state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED):
         current = [task for task in current if task.spec.placement == service.spec.task.placement]
-    if is_global(service) and service.update_status.state == UpdateState.UPDATE_STATE_COMPLETED:
+    if is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED:
         current = live  # nodes that do not accept new tasks keep running the old task
     running = sum(
         task.status.state == task.desired_state == TASK_STATE_RUNNING and task.node_id not in down for task in current
     )
+    done, exhausted = not_restarted(service, live, ended)
+    return _Replicas(live, ended, current, running, done, exhausted)
+
+
+def _evaluate_replicas(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
+    replicas = _sort_replicas(service, tasks, down)
     counted = desired_tasks(service)
     desired = counted or 0
-    done, exhausted = not_restarted(service, live, ended)
-    reason, failing = _main_reason(service, live, ended)
+    reason, failing = _main_reason(service, replicas.live, replicas.ended)
     if counted == 0 and is_global(service):
         reason = _NO_ELIGIBLE_NODE
-    if exhausted and not reason:
-        reason, failing = _permanent_failure(exhausted)
+    if replicas.exhausted and not reason:
+        reason, failing = _permanent_failure(replicas.exhausted)
     if counted is None:
         verdict = ServiceConvergence.WORKING
     elif service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
-        is_broken = exhausted or any(_is_broken(task, ended) for task in live)
+        is_broken = replicas.exhausted or any(_is_broken(task, replicas.ended) for task in replicas.live)
         verdict = ServiceConvergence.FAILED if is_broken else ServiceConvergence.ROLLED_BACK
-    elif awaits_promotion(service) and _is_canary_settled(service, live, running + len(done), desired):
+    elif awaits_promotion(service) and _is_canary_settled(service, replicas, desired):
         verdict = ServiceConvergence.CONVERGED  # until `apply_dependencies`, so that the canaries are monitored
     else:
-        verdict = _verdict(service, live, current, running, desired, done=len(done), exhausted=len(exhausted))
+        verdict = _verdict(service, replicas, desired)
+    serves_latest = replicas.running or not has_fallback(service)
     return ServiceProgress(
         name=service.spec.annotations.name,
         desired=desired,
-        running=running,
-        restarts=sum(task.restart_count for task in current),
+        running=replicas.running,
+        restarts=sum(task.restart_count for task in replicas.current),
         verdict=verdict,
-        canaries=running if has_canary(service) and not is_waiting(service) else None,
+        canaries=replicas.running if has_canary(service) and not is_waiting(service) else None,
         reason=reason,
         failing_task=failing,
-        endpoint=_served_endpoint(service) if running or not has_fallback(service) else _stable_endpoint(service),
+        endpoint=_served_endpoint(service) if serves_latest else _stable_endpoint(service),
         is_idle=bool(service.idle_since_unix_ms),
     )
 
@@ -288,7 +322,8 @@ def _served_endpoint(service: Service) -> Endpoint:
 
 def _stable_endpoint(service: Service) -> Endpoint:
     """Returns the endpoint of a service whose candidate does not run, so that its ports lead to the old targets."""
-    endpoint, stable = _served_endpoint(service), service.previous.spec.endpoint
+    endpoint = _served_endpoint(service)
+    stable = service.previous.spec.endpoint
     targets = {port_name(port): port.target_port for port in numbered_ports(service, stable.ports)}
     for port in endpoint.ports:
         port.target_port = targets.get(port_name(port), port.target_port)
@@ -302,19 +337,25 @@ def _is_broken(task: Task, ended: list[Task]) -> bool:
     return is_unplaced(task) or not is_periodic(task, [each for each in ended if slot_of(each) == slot_of(task)])
 
 
-def _is_canary_settled(service: Service, live: list[Task], canaries: int, desired: int) -> bool:
+def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> bool:
     """Returns whether the canaries run. It does not wait for stable tasks that fail, which the update may fix."""
     wanted, are_additional = canary_count(service, desired)
-    stable = [task for task in live if task.spec_version == service.previous.spec_version]
+    stable = [task for task in replicas.live if task.spec_version == service.previous.spec_version]
     if any(task.status.state != TASK_STATE_RUNNING and not task.restart_count for task in stable):
+        return False
+    canaries = replicas.running + len(replicas.done)
+    if canaries < len(replicas.live) - len(stable):
         return False
     # Paused nodes count as desired, but get no canary. A sharer has as many canaries as its partner.
     if is_global(service) or service.rolls_with_pod:
-        return canaries >= len(live) - len(stable) and bool(canaries or not desired)
-    missing = (desired if are_additional else desired - wanted) - len(stable)
+        return canaries > 0 or desired == 0
+    if canaries != wanted:
+        return False
+    wanted_stable = desired if are_additional else desired - wanted
     policy = service.spec.task.restart
-    may_stay_missing = policy.condition in MAY_COMPLETE or policy.max_attempts
-    return wanted == canaries >= len(live) - len(stable) and (missing == 0 or (missing > 0 and bool(may_stay_missing)))
+    if policy.condition in MAY_COMPLETE or policy.max_attempts:  # Such a policy may leave a slot empty for good.
+        return len(stable) <= wanted_stable
+    return len(stable) == wanted_stable
 
 
 def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
@@ -349,53 +390,50 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
 def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
     """Returns the reason and task ID for the latest of several permanently failed tasks."""
     last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
-    why = last.status.error or last.status.message or enum_word(TaskState, last.status.state)
+    why = _status_text(last)
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
 
 
-def _verdict(
-    service: Service,
-    live: list[Task],
-    current: list[Task],
-    running: int,
-    desired: int,
-    *,
-    done: int,
-    exhausted: int,
-) -> ServiceConvergence:
+def _verdict(service: Service, replicas: _Replicas, desired: int) -> ServiceConvergence:
     state = service.update_status.state
     if state in _BY_UPDATE:
         return _BY_UPDATE[state]
     if is_waiting(service):
         return ServiceConvergence.WAITING
     is_updating = state == UpdateState.UPDATE_STATE_UPDATING
-    # An old task without a node is no obstacle to the rollout that will replace it.
-    awaited = current if is_updating and not has_canary(service) else live
-    missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
-    settled = len(live) == len(current) == running and not is_updating and not has_canary(service)
-    if settled and running <= desired <= running + done:
+    all_run = len(replicas.live) == len(replicas.current) == replicas.running
+    is_settled = all_run and not is_updating and not has_canary(service)
+    empty_slots = desired - replicas.running
+    if is_settled and 0 <= empty_slots <= len(replicas.done):
         return ServiceConvergence.CONVERGED
-    if exhausted and (has_canary(service) or (settled and running <= desired <= running + done + exhausted)):
+    is_final = is_settled and 0 <= empty_slots <= len(replicas.done) + len(replicas.exhausted)
+    if replicas.exhausted and (is_final or has_canary(service)):
         return ServiceConvergence.FAILED
-    passed_over = service.update_status.unplaced_before if is_updating and not has_canary(service) else 0
-    if len(missing) > passed_over and all(map(is_unplaced, missing)) and len(live) >= desired:
-        return ServiceConvergence.UNPLACED
-    return ServiceConvergence.WORKING
+    return ServiceConvergence.UNPLACED if _lacks_only_nodes(service, replicas, desired) else ServiceConvergence.WORKING
+
+
+def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bool:
+    """Returns whether all tasks exist, and those that do not run yet cannot be placed."""
+    awaited = replicas.live
+    tolerated = 0
+    if service.update_status.state == UpdateState.UPDATE_STATE_UPDATING and not has_canary(service):
+        # An old task without a node is no obstacle to the rollout that will replace it.
+        awaited = replicas.current
+        # Nor does the rollout wait for the replicas that had no node under the earlier version either.
+        tolerated = service.update_status.unplaced_before
+    missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
+    return len(missing) > tolerated and all(map(is_unplaced, missing)) and len(replicas.live) >= desired
 
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:
     """Returns the most useful reason why a service has not converged, and the ID of the failed task, if any."""
     if is_waiting(service):
         return service.wait.message, ""
-    if service.update_status.state in (
-        UpdateState.UPDATE_STATE_PAUSED,
-        UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
-        UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
-        UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
-    ):
+    if service.update_status.state in _BY_UPDATE:
         failed = _newest_failure(ended, None)
         reason = service.update_status.message or "the update did not succeed"
         is_paused = _BY_UPDATE[service.update_status.state] is ServiceConvergence.PAUSED
+        # A pause is caused by a task of the current spec, and a rollback by one of the spec that it has replaced.
         if failed and failed.status.error and is_current(failed, service) == is_paused:
             reason += f" ({short_name(failed)} failed: {failed.status.error})"
         return reason, failed.id if failed else ""
@@ -406,16 +444,20 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     # Failures of earlier versions are irrelevant.
     failed = _newest_failure([task for task in (*live, *ended) if is_current(task, service)], slots)
     if failed is not None:
-        why = failed.status.error or failed.status.message or enum_word(TaskState, failed.status.state)
+        why = _status_text(failed)
         return f"{short_name(failed)} {enum_word(TaskState, failed.status.state)}: {why}", failed.id
     task = max(waiting, key=_severity)
-    why = task.status.error or task.status.message or enum_word(TaskState, task.status.state)
+    why = _status_text(task)
     if task.status.health.state == HealthState.HEALTH_STATE_UNHEALTHY:
         why = f"unhealthy: {task.status.health.last_output.strip() or 'the health check failed'}"
     elif task.status.state == TASK_STATE_STARTING and task.status.health.failing_streak:
         output = task.status.health.last_output.strip()
         why = f"the health check failed {task.status.health.failing_streak} times" + (f": {output}" if output else "")
     return f"{short_name(task)}: {why}", ""
+
+
+def _status_text(task: Task) -> str:
+    return task.status.error or task.status.message or enum_word(TaskState, task.status.state)
 
 
 def _severity(task: Task) -> tuple[bool, bool, int]:
@@ -453,34 +495,46 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
     """Returns the progress in ``own``, adjusted for services that must complete and for blocked dependants."""
     found = dict(own)
     by_name = {service.spec.annotations.name: service for service in services if not service.pending_delete}
-    for service in by_name.values():
-        for each in service.spec.depends_on:
-            other = found.get(each.service)
-            ends = each.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
-            # A service that always restarts never completes.
-            if other is None or not ends or by_name[each.service].spec.task.restart.condition not in MAY_COMPLETE:
-                continue
-            if other.verdict is ServiceConvergence.CONVERGED and other.running:
-                found[each.service] = replace(
-                    other, verdict=ServiceConvergence.WORKING, reason="other services are waiting for it to complete"
-                )
+    _await_completions(by_name, found)
     waiting = {name for name, progress in found.items() if progress.verdict is ServiceConvergence.WAITING}
     for name, progress in found.items():
         # The canary may belong to a service that this wait does not follow.
         wait = by_name.get(name, Service()).wait
-        is_behind = name in waiting and wait.reason == WAIT_REASON_PROMOTION and wait.service not in found
-        if is_behind or (progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED):
+        is_behind_canary = name in waiting and wait.reason == WAIT_REASON_PROMOTION and wait.service not in found
+        has_ready_canaries = progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED
+        if is_behind_canary or has_ready_canaries:
             found[name] = replace(progress, verdict=ServiceConvergence.AWAITS_PROMOTION)
-    promotion = ServiceConvergence.AWAITS_PROMOTION
-    for causes, verdict in ((STALLED, ServiceConvergence.BLOCKED), ({promotion}, promotion)):
-        while blocked := {
-            name
-            for name in waiting
-            for each in by_name[name].spec.depends_on
-            if each.service in found and found[each.service].verdict in causes
-            if each.required or verdict is not promotion
-        }:
-            for name in blocked:
+
+    def pass_on(verdict: ServiceConvergence, applies: Callable[[Service, Mapping[str, ServiceProgress]], bool]) -> None:
+        while held := {name for name in waiting if applies(by_name[name], found)}:
+            for name in held:
                 found[name] = replace(found[name], verdict=verdict)
-            waiting -= blocked  # the next pass finds the services that depend on these
+            waiting.difference_update(held)  # the next pass finds the services that depend on these
+
+    pass_on(ServiceConvergence.BLOCKED, _has_stalled_dependency)
+    pass_on(ServiceConvergence.AWAITS_PROMOTION, _requires_unpromoted_service)
     return list(found.values())
+
+
+def _await_completions(services: Mapping[str, Service], found: dict[str, ServiceProgress]) -> None:
+    """Keeps a running service from counting as converged while another one needs it to complete."""
+    for service in services.values():
+        for dependency in service.spec.depends_on:
+            name = dependency.service
+            must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+            if name not in found or not must_complete:
+                continue
+            if services[name].spec.task.restart.condition not in MAY_COMPLETE:
+                continue  # A service that always restarts never completes.
+            if found[name].verdict is ServiceConvergence.CONVERGED and found[name].running:
+                reason = "other services are waiting for it to complete"
+                found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason)
+
+
+def _has_stalled_dependency(service: Service, found: Mapping[str, ServiceProgress]) -> bool:
+    return any(found[each.service].verdict in STALLED for each in service.spec.depends_on if each.service in found)
+
+
+def _requires_unpromoted_service(service: Service, found: Mapping[str, ServiceProgress]) -> bool:
+    required = (found[each.service] for each in service.spec.depends_on if each.required and each.service in found)
+    return any(progress.verdict is ServiceConvergence.AWAITS_PROMOTION for progress in required)

@@ -1,4 +1,9 @@
-"""What a wait is for: services that converge or disappear, or nodes that become empty. No I/O."""
+"""What a wait is for: services that converge or disappear, or nodes that become empty. No I/O.
+
+The rules in `evaluation` ask whether a service runs its latest spec. A drain or a change of scale asks less: a paused
+update, for example, is not its concern. So each goal shows those rules a *view*, which is a copy of the service and its
+tasks without what it does not wait for.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from orch._convergence.evaluation import (
     evaluate_removal,
     short_name,
     waiting_to_stop,
+    without_tasks,
 )
 from orch._convergence.verdicts import VerdictReader
 from orch._convergence.watch import StackState
@@ -53,18 +59,25 @@ class Goal:
     def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service, ordered by name. A removed service is listed until it is gone."""
         stored = [each for each in state.services.values() if _name(each) in self._names]
-        views = [self._view(service, state.tasks_of(service.id)) for service in stored]
-        named, tasks = [service for service, _ in views], {service.id: own for service, own in views}
-        found = self._verdicts.evaluate(named, tasks, state.down, now_ms=now_ms)
+        found = self._evaluate_views(stored, state, now_ms)
         found += [
-            ServiceProgress(name, 0, 0, 0, ServiceConvergence.FAILED, "it has been removed")
+            without_tasks(name, ServiceConvergence.FAILED, "it has been removed")
             for name in self._names.difference(each.name for each in found)
         ]
         removed = [each for each in state.services.values() if self._removed & {each.id, each.stack_id}]
         if removed and not _is_about_to_succeed(state, found):
+            # A retiring service stays until the release has succeeded, so waiting for it would only time out.
             removed = [each for each in removed if each.pending_delete or not each.is_retiring]
         found += [evaluate_removal(service, state.tasks_of(service.id), state.down) for service in removed]
         return sorted(found, key=lambda each: each.name)
+
+    def _evaluate_views(self, stored: Sequence[Service], state: StackState, now_ms: int) -> list[ServiceProgress]:
+        services = []
+        tasks = {}
+        for service in stored:
+            view, tasks[service.id] = self._view(service, state.tasks_of(service.id))
+            services.append(view)
+        return self._verdicts.evaluate(services, tasks, state.down, now_ms=now_ms)
 
     def concerns(self, task: Task) -> bool:
         """Returns whether a task belongs to what is awaited."""
@@ -104,8 +117,10 @@ class ScaleGoal(Goal):
             return super()._view(stored, tasks)
         service = without_candidate(stored)
         service.outcome = RELEASE_OUTCOME_SUCCEEDED  # the stored verdict is about the candidate
-        if has_canary(stored) and canary_count(stored, desired_tasks(stored) or 0)[1]:
-            tasks = [task for task in tasks if not belongs_to(task, stored)]  # the canaries are additional
+        if has_canary(stored):
+            _, are_additional = canary_count(stored, desired_tasks(stored) or 0)
+            if are_additional:
+                tasks = [task for task in tasks if not belongs_to(task, stored)]
         # A task of the candidate matters only where it has taken the slot.
         kept = {slot_of(task) for task in tasks if _is_live(task) and not belongs_to(task, stored)}
         tasks = [task for task in tasks if not (belongs_to(task, stored) and slot_of(task) in kept)]
@@ -129,14 +144,13 @@ class DrainGoal(Goal):
     def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service that has to move, ordered by name."""
         stored = [service for service in state.services.values() if service.id in self._services]
-        views = [self._view(service, state.tasks_of(service.id)) for service in stored]
-        services, tasks = [service for service, _ in views], {service.id: own for service, own in views}
-        progress = self._verdicts.evaluate(services, tasks, state.down, now_ms=now_ms)
+        progress = self._evaluate_views(stored, state, now_ms)
         found = {each.name: replace(each, unfinished=False) for each in progress}
-        for service in services:
+        for service in stored:
             name = _name(service)
             left = [task for task in state.tasks_of(service.id) if task.node_id in self._node_ids and is_on_node(task)]
-            if (left := [task for task in left if task.node_id not in state.down]) and not service.fault:
+            left = [task for task in left if task.node_id not in state.down]
+            if left and not service.fault:
                 # In a handover, the delay is that of the replacement.
                 reason = found[name].reason if all(task.handover_since_unix_ms for task in left) else ""
                 reason = reason or waiting_to_stop(left)
@@ -162,7 +176,7 @@ class DrainGoal(Goal):
         service.spec.ClearField("schedule")
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
         replicas = desired_tasks(stored) or 0
-        are_additional = canary_count(stored, replicas)[1]
+        _, are_additional = canary_count(stored, replicas)
         if stored.rolls_with_pod:  # the settings are its owner's
             are_additional = len({(task.slot, task.spec_version) for task in tasks if _is_live(task)}) >= 2 * replicas
         if has_canary(stored) and not is_global(stored) and are_additional:
@@ -187,13 +201,16 @@ class RebalanceGoal(Goal):
     def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
         """Returns the progress of each service that has moves, ordered by name."""
         found = {each.name: each for each in super().evaluate(state, now_ms)}
-        for service in (each for each in state.services.values() if _name(each) in found and not each.fault):
-            name, tasks = _name(service), sorted(state.tasks_of(service.id), key=_created)
+        for service in state.services.values():
+            if _name(service) not in found or service.fault:
+                continue
+            name = _name(service)
+            tasks = sorted(state.tasks_of(service.id), key=_created)
             planned = [task for task in tasks if task.id in self._task_ids and _is_live(task)]
             if left := sorted(filter(is_moving, planned), key=lambda task: (task.move.state == QUEUED, task.slot)):
                 reason = f"moving {short_name(left[0])} to {left[0].move.node_name} ({len(left)} left)"
                 found[name] = replace(found[name], verdict=ServiceConvergence.WORKING, reason=reason, failing_task="")
-            elif planned:
+            elif planned:  # They neither move nor have been told to stop, so their moves were abandoned.
                 slots = {task.slot for task in planned}
                 reason = "; ".join(f"{short_name(task)} keeps running: {describe(task.move)}" for task in planned[:3])
                 new = [task for task in tasks if task.slot in slots and task.move.state == ARRIVING]
@@ -220,12 +237,13 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
             return old.HasField("job_iteration")
         return any(task.running_since_unix_ms for task in successors)
 
-    return {
-        task.service_id
-        for task in on_nodes
-        if not is_standalone(task)
-        and (is_on_node(task) or (task.slot and task.status.state == TASK_STATE_SHUTDOWN and not is_replaced(task)))
-    }
+    def is_leaving(task: Task) -> bool:
+        if is_on_node(task):
+            return True
+        # The task of a global service has no slot, and gets no replacement on another node.
+        return bool(task.slot) and task.status.state == TASK_STATE_SHUTDOWN and not is_replaced(task)
+
+    return {task.service_id for task in on_nodes if not is_standalone(task) and is_leaving(task)}
 
 
 def _is_about_to_succeed(state: StackState, awaited: Sequence[ServiceProgress]) -> bool:

@@ -29,7 +29,9 @@ def _awaited_members(services: Sequence[Service], found: Mapping[str, ServicePro
     specs = {name: each.spec for name, each in by_name.items()}
     members: dict[str, list[str]] = {}
     for name in found:
-        for partner in filter(found.__contains__, partners_of(specs[name], specs)):
+        for partner in partners_of(specs[name], specs):
+            if partner not in found:
+                continue
             for one, other in ((name, partner), (partner, name)):
                 if _needs_its_pod(by_name[one], found[one]):
                     members.setdefault(one, []).append(other)
@@ -47,24 +49,30 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
     """Like `apply_dependencies`, but also ends the wait for members of a pod that another member holds up."""
     own = dict(own)
     for service in services:
-        name, partner = service.spec.annotations.name, own.get(service.wait.service)
+        name = service.spec.annotations.name
         # It came with a release that its partner has given up.
-        if name in own and service.wait.reason == WAIT_REASON_PARTNER and partner and not own[name].running:
+        waits_for_partner = service.wait.reason == WAIT_REASON_PARTNER and service.wait.service in own
+        if waits_for_partner and name in own and not own[name].running:
             own[name] = replace(own[name], verdict=ServiceConvergence.ROLLED_BACK)
     while True:
         found = {each.name: each for each in apply_dependencies(services, own)}
-        if not (held := dict(_held_up(services, found))):
-            # The canaries are those of the pod, which one command promotes.
-            sharers = {each.spec.annotations.name for each in services if each.rolls_with_pod}
-            return [replace(each, canaries=None) if each.name in sharers else each for each in found.values()]
-        own |= held
+        held = dict(_held_up(services, found))
+        if not held:
+            break
+        own |= held  # These may hold up their dependants, and those their own pods.
+    # The canaries are those of the pod, which one command promotes.
+    sharers = {each.spec.annotations.name for each in services if each.rolls_with_pod}
+    return [replace(each, canaries=None) if each.name in sharers else each for each in found.values()]
 
 
 def _held_up(
     services: Sequence[Service], found: Mapping[str, ServiceProgress]
 ) -> Iterator[tuple[str, ServiceProgress]]:
     for name, members in _awaited_members(services, found).items():
-        for other in (found[member] for member in members if not found[name].stopping):
+        if found[name].stopping:
+            continue  # A wait lasts until the old programs have exited.
+        for member in members:
+            other = found[member]
             is_behind_canary = other.verdict is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None
             if is_behind_canary or other.verdict in _HOLDS_UP:
                 verdict = other.verdict if is_behind_canary else ServiceConvergence.BLOCKED

@@ -58,13 +58,21 @@ class PullTracker:
     def slowest(self, services: Iterable[ServiceProgress]) -> dict[str, TaskTransfer]:
         """Returns each service's largest remaining download, by service name. Skips services that report a failure."""
         names = {each.name for each in services if each.verdict is ServiceConvergence.WORKING and not each.failing_task}
-        found = []
+        found: dict[str, TaskTransfer] = {}
         for task in self._preparing():
-            if task.service_name in names and (response := self._responses.get(task.node_id)):
-                for image in all_images(task.spec.container):
-                    if transfer := response.result.image_transfers.transfers.get(image.image_digest or image.image):
-                        found.append((task.service_name, TaskTransfer(response.node_hostname, transfer)))  # noqa: PERF401
-        return dict(sorted(found, key=lambda pair: pair[1].transfer.total_bytes - pair[1].transfer.done_bytes))
+            if task.service_name not in names:
+                continue
+            for download in self._downloads_of(task):
+                largest = found.get(task.service_name)
+                if largest is None or _remaining_bytes(download) >= _remaining_bytes(largest):
+                    found[task.service_name] = download
+        return found
+
+    def _downloads_of(self, task: Task) -> Iterator[TaskTransfer]:
+        if response := self._responses.get(task.node_id):
+            for image in all_images(task.spec.container):
+                if transfer := response.result.image_transfers.transfers.get(image.image_digest or image.image):
+                    yield TaskTransfer(response.node_hostname, transfer)
 
     def _preparing(self) -> Iterator[Task]:
         for tasks in self._state.tasks.values():
@@ -73,8 +81,13 @@ class PullTracker:
                     yield task
 
     async def _call(self, node_id: str) -> list[NodeResponse]:
-        call, action = NodeCall(image_transfers=ImageTransfersCall()), "read the progress of image downloads"
+        call = NodeCall(image_transfers=ImageTransfersCall())
+        action = "read the progress of image downloads"
         try:
             return await ask_nodes(self._connection, call, action, node_id, timeout_s=_TIMEOUT_S)
         except OrchError:
             return []  # the task's state is shown instead, and the watch reports a lost manager
+
+
+def _remaining_bytes(download: TaskTransfer) -> int:
+    return download.transfer.total_bytes - download.transfer.done_bytes

@@ -55,7 +55,8 @@ async def wait_for_release(
     removed = await Objects(connection, Service).list(removing="true")
     if not removed:
         return
-    names, ports = {spec.annotations.name for spec in specs}, ClusterPorts()
+    names = {spec.annotations.name for spec in specs}
+    ports = ClusterPorts()
     for spec in specs:
         ports.add(spec.endpoint.ports, "wanted")
 

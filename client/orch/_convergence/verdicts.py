@@ -92,7 +92,9 @@ class VerdictReader:
         """
         found = evaluate_services(services, tasks, down)
         latest_ms = max((_changed_ms(task) for own in tasks.values() for task in own), default=0)
-        clock = self._clock = self._clock or _LeaderClock(now_ms, latest_ms)
+        if self._clock is None:
+            self._clock = _LeaderClock(now_ms, latest_ms)
+        clock = self._clock
         clock.observe(now_ms, latest_ms)
         # The start of the change may have been read from a clock that is ahead.
         if clock.offset_ms < 0:
@@ -164,9 +166,8 @@ def _as_undecided(progress: ServiceProgress, evidence: Evidence) -> ServiceProgr
     if progress.verdict is ServiceConvergence.UNPLACED:
         return progress
     reason = progress.reason
-    is_all_up = progress.verdict is ServiceConvergence.CONVERGED or (
-        progress.achieved == progress.desired and not reason
-    )
+    has_all_tasks = progress.achieved == progress.desired and not reason
+    is_all_up = has_all_tasks or progress.verdict is ServiceConvergence.CONVERGED
     if is_all_up and progress.running and not is_job(evidence.service):
         goal = "finish or stay up" if _is_one_shot(evidence) else "stay up"
         reason = f"checking that new tasks {goal} for {monitor_period_ms(evidence.service) / 1000:g} s"
@@ -194,7 +195,8 @@ def _as_failure(progress: ServiceProgress, verdict: Verdict, evidence: Evidence)
 
 
 def _crash_reason(task: Task) -> str:
-    name, status = short_name(task), task.status
+    name = short_name(task)
+    status = task.status
     if status.state == types.TASK_STATE_COMPLETE:
         return f"{name} keeps exiting with code 0 (to run it once, set restart_policy.condition to on-failure)"
     times = f" {task.restart_count + 1} times in a row" if task.restart_count else ""

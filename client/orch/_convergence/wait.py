@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch._connection.connection import Connection
 from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress, one_or_count
@@ -115,39 +115,47 @@ def is_stuck(services: Sequence[ServiceProgress]) -> bool:
     return bool(verdicts & _STUCK) and verdicts <= _FINAL
 
 
+class _UnconfirmedStop(NamedTuple):
+    node_name: str
+    task_name: str
+    fails_the_wait: bool
+
+
 class _UnconfirmedStops:
     """Remembers the tasks that were told to stop on nodes that are down. The manager soon deletes removed ones."""
 
     def __init__(self, goal: Goal) -> None:
         self._goal = goal
-        #: By task ID: the names of the node and the task, and whether the wait fails because of it.
-        self._tasks: dict[str, tuple[str, str, bool]] = {}
+        #: By task ID.
+        self._tasks: dict[str, _UnconfirmedStop] = {}
 
     def observe(self, state: StackState) -> None:
         if not state.down and not self._tasks:
             return
         for task in (task for own in state.tasks.values() for task in own.values()):
-            node, told_ms = state.down.get(task.node_id), task.meta.updated_at_unix_ms
+            node = state.down.get(task.node_id)
+            told_ms = task.meta.updated_at_unix_ms
             if node is None or not is_stopping(task) or not self._goal.concerns(task):
                 self._tasks.pop(task.id, None)
                 continue
-            down_ms, must_stop = node.status.since_unix_ms, self._goal.must_stop(task)
+            down_ms = node.status.since_unix_ms
+            must_stop = self._goal.must_stop(task)
             is_news = max(told_ms, down_ms) >= self._goal.since_unix_ms
             # A task that the cluster had given up before is worth a warning, but must not fail later commands.
             was_given_up = told_ms >= down_ms + task.spec.disconnect_grace_ms
             if must_stop or is_news:
                 fails = must_stop and not was_given_up
-                self._tasks[task.id] = (node.description.hostname or node.id, slot_name(task), fails)
+                self._tasks[task.id] = _UnconfirmedStop(node.description.hostname or node.id, slot_name(task), fails)
 
     @property
     def fail_the_wait(self) -> bool:
-        return any(fails for _, _, fails in self._tasks.values())
+        return any(stop.fails_the_wait for stop in self._tasks.values())
 
     @property
     def by_node(self) -> dict[str, list[str]]:
         found: dict[str, list[str]] = {}
-        for node, name, _ in sorted(self._tasks.values()):
-            found.setdefault(node, []).append(name)
+        for stop in sorted(self._tasks.values()):
+            found.setdefault(stop.node_name, []).append(stop.task_name)
         return found
 
 
@@ -163,7 +171,8 @@ async def follow_progress(
         goal: what to wait for.
         timeout_s: the time limit.
     """
-    state, stops = StackState(name), _UnconfirmedStops(goal)
+    state = StackState(name)
+    stops = _UnconfirmedStops(goal)
     services: list[ServiceProgress] = []
     last_progress_s = time.monotonic()
     outcome = Outcome.TIMED_OUT
@@ -177,7 +186,8 @@ async def follow_progress(
     try:
         async with aclosing(follow(connection, state, filters, last_progress_s + timeout_s, tick_s=TICK_S)) as changes:
             async for _ in changes:
-                services, now_s = evaluate(state), time.monotonic()
+                services = evaluate(state)
+                now_s = time.monotonic()
                 yield Progress(services, pulls.slowest(services))
                 found = outcome_of(services)
                 if not is_stuck(services):
@@ -185,7 +195,11 @@ async def follow_progress(
                 elif now_s - last_progress_s >= SETTLE_S:
                     is_unplaced = any(each.verdict is ServiceConvergence.UNPLACED for each in services)
                     found = Outcome.UNPLACEABLE if is_unplaced else Outcome.UNREACHABLE
-                if found is None or (current := await read_current(connection, name, filters)) is None:
+                if found is None:
+                    continue
+                # The watched state may be that of a frozen manager, so a fresh read has to agree with it.
+                current = await read_current(connection, name, filters)
+                if current is None:
                     continue
                 confirmed = evaluate(current)
                 if outcome_of(confirmed) == outcome_of(services) and is_stuck(confirmed) == is_stuck(services):

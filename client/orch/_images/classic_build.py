@@ -24,7 +24,9 @@ async def build_archive(
     request = {"version": protocol.VERSION, "classic": True, "progress": True, "names": names, **build.options}
     request |= {"url": build.context, "file": build.dockerfile}
     request["logins"] = {each.registry: [each.username, each.password, each.identity_token] for each in logins}
-    needed, buffer, image_id = asyncio.Event(), bytearray(), ""
+    needed = asyncio.Event()
+    buffer = bytearray()
+    image_id = ""
     problem = "the builder exited without a result"
 
     async def frames() -> AsyncIterator[bytes]:
@@ -35,7 +37,8 @@ async def build_archive(
         yield protocol.frame(protocol.LAST)
 
     name = next(iter(names), "")
-    call, action = RelayCall(image_build=ImageBuildCall(name=name)), f"build {name or 'the image'}"
+    call = RelayCall(image_build=ImageBuildCall(name=name))
+    action = f"build {name or 'the image'}"
     try:
         async with aclosing(outputs(connection, call, action, node, upload=frames())) as messages:
             async for output in messages:

@@ -186,7 +186,8 @@ class Images:
             NotFound: no node has the image.
             FailedPrecondition: nodes have different images under the name, or the registry refuses the image.
         """
-        action, pushed = f"push {reference}", calls.ManifestDescriptor()
+        action = f"push {reference}"
+        pushed = calls.ManifestDescriptor()
         source = source_of(await call_nodes(self._connection, inspect_call(reference), action, node), "", action)
         call = RelayCall(image_push=calls.ImagePushCall(reference=reference, login=login))
         async with aclosing(outputs(self._connection, call, action, source.node_id, on_progress=on_progress)) as stream:
@@ -219,7 +220,8 @@ class Images:
         Raises:
             NotFound: the node lacks an image.
         """
-        node_id, references = (await self._tagged_last(first, node)).node_id, (first, *others)
+        node_id = (await self._tagged_last(first, node)).node_id
+        references = (first, *others)
         call = RelayCall(image_save=calls.ImageSaveCall(references=references))
         async with aclosing(outputs(self._connection, call, f"save {' '.join(references)}", node_id)) as stream:
             async for output in stream:

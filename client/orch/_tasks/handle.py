@@ -198,7 +198,8 @@ class Tasks(Objects[Task]):
             raise InvalidArgument(f"cannot forward {local_port}:{port}", "a port is a number from 1 to 65535")
         await self._call(target, RelayCall(port_forward=calls.PortForwardCall()), "forward a port to")
         call = RelayCall(port_forward=calls.PortForwardCall(port=port))
-        stream, what = partial(self._stream, target, call, "connect to"), f"a connection to {target}:{port} failed"
+        stream = partial(self._stream, target, call, "connect to")
+        what = f"a connection to {target}:{port} failed"
         async with forwarding(stream, address, local_port, what, self._connection.on_notice) as bound:
             yield bound
 

@@ -17,9 +17,12 @@ from orch_support.clock import now_unix_ms
 
 async def read_logs(connection: Connection, request: LogsRequest, *, reconnect: bool) -> AsyncGenerator[list[LogLine]]:
     """Yields batches of lines. With `reconnect`, followed logs resume where they left off after an outage."""
-    action, options, now_ms = "read the logs", request.options, now_unix_ms()
+    action = "read the logs"
+    options = request.options
+    now_ms = now_unix_ms()
     options.follow = options.follow and not 0 < options.until_unix_ms < now_ms
-    cursor, resumes = LogCursor(request, now_ms), reconnect and options.follow
+    cursor = LogCursor(request, now_ms)
+    resumes = reconnect and options.follow
 
     def open_stream() -> Any:
         return connection.control.Logs(cursor.next_request())

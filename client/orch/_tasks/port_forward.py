@@ -37,13 +37,15 @@ async def forwarding(
             writer.transport.abort()
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        connections.add(task := asyncio.create_task(serve(reader, writer)))
+        task = asyncio.create_task(serve(reader, writer))
+        connections.add(task)
         task.add_done_callback(connections.discard)
 
     try:
         server = await asyncio.start_server(accept, address, port, backlog=1024)
     except OSError as error:
         number = error.errno or errno.EADDRNOTAVAIL
+        # The resolver's error numbers are negative, and `strerror` does not know them.
         why = os.strerror(number).lower() if number > 0 else "the address is not valid"
         is_taken = number in (errno.EADDRINUSE, errno.EACCES)
         advice = "choose another local port, or 0 for any free one" if is_taken else "use an address of this machine"

@@ -61,7 +61,8 @@ class Process:
 
     async def _receive(self) -> RelayOutput:
         message = await self._stream.receive() if self._unread is None else self._unread
-        self._unread, self._has_ended = None, message.HasField("result")
+        self._unread = None
+        self._has_ended = message.HasField("result")
         if message.result.HasField("exit_code"):
             self.exit_code = message.result.exit_code
         return message
@@ -69,7 +70,8 @@ class Process:
     async def output(self) -> AsyncIterator[ExecOutput]:
         """Yields chunks with the bytes ``stdout`` and ``stderr``, until the process exits or is detached."""
         while not self._has_ended:
-            if (message := await self._receive()).HasField("exec_output"):
+            message = await self._receive()
+            if message.HasField("exec_output"):
                 yield message.exec_output
 
     async def wait(self) -> int | None:

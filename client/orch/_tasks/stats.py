@@ -50,18 +50,16 @@ async def read_stats(connection: Connection, task: Task) -> TaskStats | None:
 async def follow_stats(connection: Connection, tasks: Objects[Task], stack: str) -> AsyncGenerator[StatsSample]:
     """Yields samples of the nodes that run the tasks, also after an outage."""
 
-    async def sample() -> StatsSample:
+    async def sample(previous: dict[str, TaskStats]) -> StatsSample:
         listed = await (tasks.list(brief=True, stack=stack) if stack else tasks.list(brief=True))
         current = await _read(connection, {task.node_id for task in listed if is_running(task)})
         return StatsSample(listed, await Nodes(connection).by_id(task.node_id for task in listed), previous, current)
 
-    previous: dict[str, TaskStats] = {}
-    previous = (await sample()).current
+    latest = await sample({})  # Rates need two samples, so this one is not yielded.
     while True:
         await asyncio.sleep(_INTERVAL_S)
-        latest = await retrying(connection, sample, _ACTION)
+        latest = await retrying(connection, partial(sample, latest.current), _ACTION)
         yield latest
-        previous = latest.current
 
 
 async def _read(connection: Connection, node_ids: set[str]) -> dict[str, TaskStats]:

@@ -20,6 +20,7 @@ from orch import (
     Unavailable,
 )
 from orch_docker.documents import InvalidDocumentError
+from orch_gateway.authentication import TASK_PREFIX
 from orch_gateway.backend import Backend, NoLeader
 from orch_gateway.docker import events, system, unsupported
 from orch_gateway.docker.engine import builds, disk_usage, image_transfers, images, volumes
@@ -116,12 +117,13 @@ def _as_orch_error(error: Exception, route: ApiRoute) -> OrchError:
 def _authorize(route: ApiRoute, request: ApiRequest) -> None:
     principal = request.backend.principal
     if not principal.role.includes(route.role):
+        advice = "ask an admin for a certificate with that role"
+        if principal.name.startswith(TASK_PREFIX):
+            advice = f"set x-orch.docker_api, or the container label orch.docker_api, to {route.role}"
         raise PermissionDenied(
             f"{route.method} {request.http.path} is denied",
             f"it needs the role {route.role}, and {principal.name} has the role {principal.role}",
-            f"set x-orch.docker_api, or the container label orch.docker_api, to {route.role}"
-            if principal.name.startswith("task:")
-            else "ask an admin for a certificate with that role",
+            advice,
             denial=Denial.ROLE,
         )
     if route.managers_only:

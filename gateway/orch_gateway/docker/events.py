@@ -57,7 +57,8 @@ async def events(request: ApiRequest) -> web.StreamResponse:
                 document = _document(event)
                 if document["Type"] == "network" and document["Actor"]["Attributes"]["name"] == bridge:
                     document["Actor"] = {"ID": BRIDGE.id, "Attributes": {**event.attributes, "name": "bridge"}}
-                if event.time_unix_ns <= (until_ns or event.time_unix_ns) and _matches(document, filters):
+                is_in_range = not until_ns or event.time_unix_ns <= until_ns
+                if is_in_range and _matches(document, filters):
                     yield document
 
     return await stream_json(request, documents())
@@ -66,18 +67,23 @@ async def events(request: ApiRequest) -> web.StreamResponse:
 async def _merged(backend: Backend, since_ns: int, until_ns: int) -> AsyncGenerator[ObjectEvent]:
     """Yields the past events of both sources in order, and then new ones until `until_ns`, unless that is 0."""
     now_ns = time.time_ns()
-    sources: tuple[_Source, ...] = (backend.local_daemon.container_events, partial(_cluster_events, backend))
-    local, stored = [[event async for event in source(since_unix_ns=since_ns, follow=False)] for source in sources]
+    local_source: _Source = backend.local_daemon.container_events
+    cluster_source: _Source = partial(_cluster_events, backend)
+    local = [event async for event in local_source(since_unix_ns=since_ns, follow=False)]
+    stored = [event async for event in cluster_source(since_unix_ns=since_ns, follow=False)]
     # The manager has the starts and ends of this node's containers too, from before the daemon's memory begins.
     remembered = {(event.id, event.action) for event in local}
     past = local + [event for event in stored if (event.id, event.action) not in remembered]
     for event in sorted(past, key=lambda event: event.time_unix_ns):
         if since_ns <= event.time_unix_ns < now_ns:
             yield event
+    # Following starts a little in the past, to catch late events. It must not repeat those that were on time.
     shown = {_identity(event) for event in past if now_ns - _LATE_NS <= event.time_unix_ns < now_ns}
     queue: asyncio.Queue[ObjectEvent | OrchError] = asyncio.Queue(1)
     start_ns = max(since_ns, now_ns - _LATE_NS)
-    followers = [asyncio.create_task(_follow(source, backend, start_ns, queue)) for source in sources]
+    followers = [
+        asyncio.create_task(_follow(source, backend, start_ns, queue)) for source in (local_source, cluster_source)
+    ]
     try:
         with suppress(TimeoutError):
             while True:
@@ -124,7 +130,8 @@ async def _cluster_events(backend: Backend, *, since_unix_ns: int, follow: bool)
 
 async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:
     """Gives the manager a moment to learn of a container's event, because clients inspect the container next."""
-    remaining_s = min(_REPORT_WAIT_S, _REPORT_WAIT_S - (time.time_ns() - event.time_unix_ns) / 1e9)
+    age_s = max(time.time_ns() - event.time_unix_ns, 0) / 1e9
+    remaining_s = _REPORT_WAIT_S - age_s
     if event.action not in {"start", "die"} or remaining_s <= 0:
         return
     with suppress(TimeoutError, OrchError):
@@ -151,7 +158,8 @@ def _document(event: ObjectEvent) -> Json:
         return document | {"status": event.action, "id": event.id}
     if event.kind != OBJECT_KIND_TASK:
         return document
-    task, image = event.task, event.task.spec.container.image
+    task = event.task
+    image = event.task.spec.container.image
     attributes = (
         dict(task.spec.container.labels) | swarm_labels(task) | attributes | {"name": task_name(task), "image": image}
     )
@@ -167,7 +175,8 @@ def _document(event: ObjectEvent) -> Json:
 
 
 def _matches(document: Json, filters: Filters) -> bool:
-    action, attributes = document["Action"], document["Actor"]["Attributes"]
+    action = document["Action"]
+    attributes = document["Actor"]["Attributes"]
     names = (document["Actor"]["ID"], attributes.get("name", ""))
     images = names if document["Type"] == "image" else (attributes.get("image", ""),)
     spellings = {form for image in images for form in (image, image.partition("@")[0], repository_of(image))}

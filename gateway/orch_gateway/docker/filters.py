@@ -18,6 +18,9 @@ _MAX_PATTERN_LENGTH: Final = 256
 #: For all name filters of a request together.
 _MAX_PATTERN_COST: Final = 512
 _REPETITION_COST: Final = 32
+_REPEATED_GROUP: Final = re.compile(r"\)[*+{]")
+#: Every ``(?``, such as a lookahead, except ``(?i)`` and ``(?:``.
+_SPECIAL_GROUP: Final = re.compile(r"\(\?(?!i\)|:)")
 
 
 def _unix_ms(text: str) -> int:
@@ -35,7 +38,8 @@ def name_pattern(text: str) -> re.Pattern[str]:
     """
     pattern = text.removeprefix(".*").removesuffix(".*")
     repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?("))
-    if len(pattern) > _MAX_PATTERN_LENGTH or repeats > 1 or choices > 2 or re.search(r"\)[*+{]|\(\?(?!i\)|:)", pattern):
+    exceeds_limits = len(pattern) > _MAX_PATTERN_LENGTH or repeats > 1 or choices > 2
+    if exceeds_limits or _REPEATED_GROUP.search(pattern) or _SPECIAL_GROUP.search(pattern):
         advice = "use at most one repetition, and do not repeat a group"
         raise InvalidArgument("invalid filter 'name'", "the regular expression is too complex", advice)
     try:
@@ -106,9 +110,13 @@ class Filters:
     def flag(self, key: str) -> bool | None:
         """Returns a Boolean filter, or None if the key is unused. Raises `InvalidArgument` for other values."""
         values = {value.lower() for value in self.values(key)}
-        if not (values <= {"true", "1"} or values <= {"false", "0"}):
-            raise InvalidArgument(f"invalid filter '{key}'", "", "use true or false")
-        return values <= {"true", "1"} if values else None
+        if not values:
+            return None
+        if values <= {"true", "1"}:
+            return True
+        if values <= {"false", "0"}:
+            return False
+        raise InvalidArgument(f"invalid filter '{key}'", "", "use true or false")
 
     def prune_filter(self) -> PruneFilter:
         """Returns the keys ``label``, ``label!`` and ``until``. Raises `InvalidArgument` for a malformed time."""

@@ -42,7 +42,8 @@ class Mirrors:
 
         That covers writes through this gateway, before the connection's first read, or older than `DOCKER_POLL_AGE_MS`.
         """
-        now_s, transport = time.monotonic(), http.transport
+        now_s = time.monotonic()
+        transport = http.transport
         first_read_s = self._first_read_s.setdefault(transport, now_s) if transport else now_s
         return max(first_read_s, self._written_s, now_s - defaults.DOCKER_POLL_AGE_MS / 1000)
 
@@ -76,7 +77,8 @@ def polled(render: Callable[[ApiRequest, MirroredState], str | Awaitable[str]]) 
     """
 
     async def handle(request: ApiRequest) -> web.Response:
-        state, url = await request.http.app[MIRRORS].state(request), request.http.raw_path
+        state = await request.http.app[MIRRORS].state(request)
+        url = request.http.raw_path
         if (body := state.responses.get(url)) is None:
             text = render(request, state)
             body = (text if isinstance(text, str) else await text).encode()

@@ -59,7 +59,11 @@ class ApiRequest:
         match = _UNIX_TIME.fullmatch(self.text(name) or "0")
         if match is None:
             raise InvalidArgument(f"invalid {name} {self.text(name)!r}", "it is not a Unix time in seconds")
-        return 0 if match[1] else min(int(match[2] + (match[3] or "").ljust(9, "0")[:9]), 2**63 - 1)
+        minus, seconds, fraction = match.groups(default="")
+        if minus:
+            return 0
+        nanoseconds = int(fraction.ljust(9, "0")[:9])
+        return min(int(seconds) * 10**9 + nanoseconds, 2**63 - 1)
 
     def filters(self, *known: str) -> Filters:
         """Returns the request's filters, which may only have the known keys."""

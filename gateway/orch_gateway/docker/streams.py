@@ -43,7 +43,9 @@ def frame(kind: FrameKind, data: bytes, *, tty: bool = False) -> bytes:
 
 def output_type(request: ApiRequest, *, tty: bool) -> str:
     """Returns the content type of a container's output."""
-    return f"application/vnd.docker.{'raw' if tty or request.version < (1, 42) else 'multiplexed'}-stream"
+    if tty or request.version < (1, 42):  # The other type is new in API 1.42.
+        return "application/vnd.docker.raw-stream"
+    return "application/vnd.docker.multiplexed-stream"
 
 
 async def stream_bytes(
@@ -150,7 +152,8 @@ async def hijack(
     """Takes over the connection, runs `serve` and closes it. An `OrchError` is written to standard error."""
     if request.http.can_read_body:
         await read_body(request.http, request.backend.principal.name)
-    transport, http_protocol = _transport(request), request.http.protocol
+    transport = _transport(request)
+    http_protocol = request.http.protocol
     previous = transport.get_protocol()
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
@@ -218,7 +221,10 @@ async def _while_connected(transport: asyncio.Transport, work: Coroutine[Any, An
 
 def _is_connected(transport: asyncio.Transport) -> bool:
     """Returns whether the client can still read. Only POLLHUP tells a closed socket from a half-closed one."""
-    if transport.is_closing() or (sock := transport.get_extra_info("socket")) is None or sock.fileno() < 0:
+    if transport.is_closing():
+        return False
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.fileno() < 0:
         return False
     poller = select.poll()
     poller.register(sock.fileno(), select.POLLHUP)

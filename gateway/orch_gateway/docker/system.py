@@ -22,7 +22,8 @@ async def ping(request: ApiRequest) -> web.Response:
     state = "active/manager"
     if not request.backend.is_manager:
         state = membership_state(await request.backend.node_info())
-        state += "/worker" if state == "active" else ""
+        if state == "active":
+            state = "active/worker"
     return web.Response(text="OK", headers={"Cache-Control": "no-cache, no-store, must-revalidate", "Swarm": state})
 
 

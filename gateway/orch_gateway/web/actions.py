@@ -47,8 +47,13 @@ class _Target:
 
     @property
     def state(self) -> str:
+        """A token that the page sends back, to prove that it has seen the object as it is now."""
         digest = hashlib.sha256(self.item.id.encode() + self.spec.SerializeToString(deterministic=True))
         return f"{self.version}:{digest.hexdigest()[:16]}"
+
+    def has_version_of(self, state: str) -> bool:
+        """Returns whether an earlier `state` was that of the same version."""
+        return state.startswith(f"{self.version}:")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,13 +88,15 @@ async def _stack_or_new(call: Call) -> _Target:
     if not (name := call.text("name")):
         raise InvalidArgument("cannot deploy the stack", "it has no name", "enter one")
     with suppress(NotFound):
-        if (target := await _stack(call)).name == name:  # and not the start of an ID
+        target = await _stack(call)
+        if target.name == name:  # and not the start of an ID
             return target
     return _Target(name, Stack(), specs.StackSpec(name=name))
 
 
 async def _scale(call: Call, target: _Target) -> _Proposal:
-    services, replicas = call.client.services, call.integer("replicas")
+    services = call.client.services
+    replicas = call.integer("replicas")
     plan = await services.plan_scale(target.name, replicas)
     command = ["service", "scale", f"{target.name}={replicas}"]
     return _Proposal(command, plan, partial(services.scale, target.item, replicas))
@@ -111,16 +118,19 @@ async def _force_canary(call: Call, target: _Target) -> _Proposal:
 
 
 async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _Target) -> _Proposal:
-    nodes, spec = call.client.nodes, specs.NodeSpec()
+    nodes = call.client.nodes
+    spec = specs.NodeSpec()
     spec.CopyFrom(target.spec)
     spec.MergeFrom(change)
     is_drain = change.availability == specs.NODE_AVAILABILITY_DRAIN
     try:
-        plan, force = await nodes.plan(target.item, spec), False
+        plan = await nodes.plan(target.item, spec)
+        force = False
     except FailedPrecondition:
         if not is_drain:
             raise
-        plan, force = await nodes.plan(target.item, spec, force=True), True
+        plan = await nodes.plan(target.item, spec, force=True)
+        force = True
     risks = list(plan.warnings) if is_drain else []  # the data that stays behind, and the jobs that are stopped
     del plan.warnings[: len(risks)]
     command = ["node", *words.split(), *_flags(force=force), target.name]
@@ -128,7 +138,9 @@ async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _
 
 
 async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
-    stacks, number, keep = call.client.stacks, call.integer("version"), call.flag("keepSecrets")
+    stacks = call.client.stacks
+    number = call.integer("version")
+    keep = call.flag("keepSecrets")
     versions = (target.item.current, *target.item.history)
     force = any(version.number == number and not version_has_run(version) for version in versions)
     plan = await stacks.plan_rollback(target.name, to=number, force=force, keep_secrets=keep)
@@ -141,14 +153,16 @@ async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
 
 
 async def _deploy(call: Call, target: _Target) -> _Proposal:
-    stacks, prune = call.client.stacks, call.flag("prune")
+    stacks = call.client.stacks
+    prune = call.flag("prune")
     loaded = await stack_files.load(call.principal.name, target.spec, call.text("text"))
     plan = await stacks.plan(loaded, prune=prune, resolve_image="changed")
     plan.warnings.extend(map(str, loaded.warnings))
     risks = _risky(plan)
     command = ["deploy", f"{target.name}.yml", "--stack", target.name, "--resolve-image", "changed"]
     command += _flags(prune=prune, grant=bool(risks))
-    if target.item.id and target.state != (opened := call.text("opened")):
+    if target.item.id and target.state != call.text("opened"):
+        opened = call.text("opened")
         what = "since you opened the file" if opened else "of a stack with this name"
         risks.append(f"{await _last_change(call, target, opened)} {what}; your file replaces that")
     run = partial(
@@ -209,7 +223,7 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[_Target]], Callabl
 async def _last_change(call: Call, target: _Target, seen: str) -> str:
     """Says who changed an object last."""
     item = target.item
-    if isinstance(item, Stack) and target.version and not seen.startswith(f"{target.version}:"):
+    if isinstance(item, Stack) and target.version and not target.has_version_of(seen):
         return f"{item.current.author} deployed version {target.version}"
     scope = {Stack: "stack", Service: "service", Node: "id"}[type(item)]
     where: dict[str, Any] = {scope: item.id or target.name}
@@ -260,6 +274,7 @@ async def _preview(call: Call) -> AsyncGenerator[Json]:
 async def _act(call: Call) -> AsyncGenerator[Json]:
     async def attempt() -> list[str]:
         _, proposal = await _propose(call, seen=call.text("seen"))
+        # The user has accepted these very sentences, so a risk that now reads differently needs a new preview.
         if new := [risk for risk in proposal.risks if risk not in call.texts("accepted")]:
             raise Changed("nothing was changed", f"you have not accepted that {new[0]}", "look at the new preview")
         warnings = getattr(await proposal.run(), "warnings", ())
@@ -276,10 +291,14 @@ async def _stack_file(call: Call) -> AsyncGenerator[Json]:
 
 
 async def _stack_changes(call: Call) -> AsyncGenerator[Json]:
-    name, number = call.text("name"), call.integer("version")
+    name = call.text("name")
+    number = call.integer("version")
     earlier = [version.number for version in await call.client.stacks.history(name) if version.number < number]
-    changes = (await call.client.stacks.diff(name, earlier[0], number)).changes if earlier else ()
-    yield {"from": earlier[0] if earlier else 0, "changes": _changes(changes)}
+    if earlier:
+        diff = await call.client.stacks.diff(name, earlier[0], number)
+        yield {"from": earlier[0], "changes": _changes(diff.changes)}
+    else:
+        yield {"from": 0, "changes": []}
 
 
 ROUTES: Final = (

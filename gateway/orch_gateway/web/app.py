@@ -97,7 +97,7 @@ class PageServer:
             ((busiest, _),) = Counter(each.host for each in self._anonymous).most_common(1)
             oldest = next(each for each in self._anonymous if each.host == busiest)
             del self._anonymous[oldest]
-            oldest.allow(0, 0)
+            oldest.allow(size=0, seconds=0)
             oldest.closed.set()
 
     @web.middleware
@@ -144,7 +144,7 @@ class PageServer:
             viewer = await self._sessions.viewer(token, _address(request))
             with self._sessions.watching(token, viewer.principal.name) as ended:
                 self._anonymous.pop(connection, None)
-                connection.allow(math.inf, math.inf)
+                connection.allow(size=math.inf, seconds=math.inf)
                 await page.send_json({"user": viewer.principal.name})
                 serving = asyncio.create_task(serve_calls(page, viewer, self._feeds))
                 try:
@@ -167,7 +167,8 @@ def _secret(message: object, name: str) -> str:
     """Returns the code or token in a JSON message."""
     if isinstance(message, str | bytes) and len(message) <= _SIGN_IN_BYTES:
         with suppress(ValueError, TypeError, KeyError, RecursionError):
-            if _SECRET.fullmatch(secret := json.loads(message)[name]):
+            secret = json.loads(message)[name]
+            if _SECRET.fullmatch(secret):
                 return str(secret)
     raise InvalidArgument(f"this is not a valid {name}", "", "run `orch ui`, and use the address that it prints")
 

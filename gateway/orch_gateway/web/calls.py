@@ -78,7 +78,8 @@ class Call:
 
     def text(self, name: str) -> str:
         """Returns a string argument, or an empty string if it is absent."""
-        if not isinstance(value := self.arguments.get(name, ""), str):
+        value = self.arguments.get(name, "")
+        if not isinstance(value, str):
             raise InvalidArgument("invalid request", f"{name} is not a string")
         return value
 
@@ -91,7 +92,8 @@ class Call:
 
     def integer(self, name: str, maximum: int = 2**53) -> int:
         """Returns an argument from 0 to `maximum`, or 0 if it is absent."""
-        if type(value := self.arguments.get(name, 0)) is not int or not 0 <= value <= maximum:
+        value = self.arguments.get(name, 0)
+        if type(value) is not int or not 0 <= value <= maximum:  # `isinstance` would accept a Boolean
             raise InvalidArgument("invalid request", f"{name} is not a whole number from 0 to {maximum}")
         return value
 
@@ -139,7 +141,8 @@ class CallServer:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _receive(self, request: Json, size: int) -> None:
-        number, user = request["id"], self._viewer.principal
+        number = request["id"]
+        user = self._viewer.principal
         has_room = _held_bytes[user.name] + size <= defaults.PAGE_USER_BYTES
         if running := self._running.get(number):
             call, task = running
@@ -149,7 +152,9 @@ class CallServer:
                 task.cancel()
                 await self._fail(number, ResourceExhausted("the call was ended", "its input arrived too fast"))
             else:
-                self._hold((number, "input"), size + (0 if call.inputs.empty() else self._held[number, "input"]))
+                # Earlier input counts until the call has read all of it.
+                unread = 0 if call.inputs.empty() else self._held[number, "input"]
+                self._hold((number, "input"), unread + size)
                 call.inputs.put_nowait(request["input"])
         elif "call" not in request:
             return  # input for a call that has just ended

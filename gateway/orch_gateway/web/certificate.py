@@ -9,13 +9,18 @@ import ssl
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch import FailedPrecondition, LocalSockets
 from orch_proto import defaults
 from orch_support.state_files import write_file
 
 _RELOAD_S: Final = 10.0
+
+
+class _Loaded(NamedTuple):
+    context: ssl.SSLContext
+    reload_at_s: float
 
 
 class PageCertificate:
@@ -31,15 +36,15 @@ class PageCertificate:
         self._sockets = sockets
         self._names = names
         self._files = files
-        #: The time of the next reload and the context, by local address.
-        self._contexts: dict[str, tuple[float, ssl.SSLContext]] = {}
+        #: By local address.
+        self._contexts: dict[str, _Loaded] = {}
         self._loading = asyncio.Lock()
 
     async def context(self, client: socket.socket) -> ssl.SSLContext:
         """Returns the context for a connection. Raises `OrchError` if there is no certificate."""
         local_address = client.getsockname()[0].removeprefix("::ffff:")
         async with self._loading:
-            if local_address not in self._contexts or self._contexts[local_address][0] < time.monotonic():
+            if local_address not in self._contexts or self._contexts[local_address].reload_at_s < time.monotonic():
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
                 try:
                     certificate, *key = self._files or [await self._issued(*self._names, local_address)]
@@ -47,8 +52,8 @@ class PageCertificate:
                 except OSError as error:
                     advice = "check --ui-cert and --ui-key"
                     raise FailedPrecondition("cannot load the page's certificate", str(error), advice) from error
-                self._contexts[local_address] = time.monotonic() + _RELOAD_S, context
-            return self._contexts[local_address][1]
+                self._contexts[local_address] = _Loaded(context, time.monotonic() + _RELOAD_S)
+            return self._contexts[local_address].context
 
     async def _issued(self, *names: str) -> Path:
         """Returns a file on the tmpfs that outlasts the process, because browsers warn about each new certificate."""

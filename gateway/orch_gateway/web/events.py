@@ -24,13 +24,16 @@ async def _events(call: Call) -> AsyncGenerator[Json]:
     where: Json = {key: value for key in ("stack", "service", "node") if (value := call.text(key))}
     level = EventLevel.ValueType(call.integer("level", EVENT_LEVEL_FAILURE))
     read = partial(call.client.cluster.events, min_level=level, **where)
-    last, started_ms = call.integer("last", 10 * defaults.PAGE_EVENTS) or defaults.PAGE_EVENTS, now_unix_ms()
+    last = call.integer("last", 10 * defaults.PAGE_EVENTS) or defaults.PAGE_EVENTS
+    started_ms = now_unix_ms()
     stored = read(since_unix_ms=call.integer("since"), until_unix_ms=call.integer("until"), last=last, follow=False)
     rows: list[Json] = []
-    count, since_ms = 0, started_ms - _SKEW_MS
+    count = 0
+    since_ms = started_ms - _SKEW_MS
     async with aclosing(stored):
         async for event in stored:
-            count, since_ms = count + 1, event.timestamp_unix_ms
+            count += 1
+            since_ms = event.timestamp_unix_ms
             rows.append(event_row(event))
             if len(rows) == _EVENTS_PER_MESSAGE:
                 yield {"events": rows}

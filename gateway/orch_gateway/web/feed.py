@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import Final
 
 from orch import Client, OrchError, Principal, UserRole
@@ -195,12 +196,19 @@ class Feed:
             await asyncio.sleep(min(max(pause_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S))
 
 
+@dataclass(slots=True)
+class _SharedFeed:
+    feed: Feed
+    task: asyncio.Task[None]
+    pages: int = 0
+
+
 class Feeds:
     """The feeds that are in use. The manager decides what each one sees."""
 
     def __init__(self) -> None:
-        self._feeds: dict[tuple[UserRole, str], tuple[Feed, asyncio.Task[None]]] = {}
-        self._pages: Counter[tuple[UserRole, str]] = Counter()
+        #: By role and team.
+        self._feeds: dict[tuple[UserRole, str], _SharedFeed] = {}
 
     @asynccontextmanager
     async def shared(self, principal: Principal, client: Client) -> AsyncIterator[Feed]:
@@ -208,14 +216,14 @@ class Feeds:
         key = (principal.role, principal.team)
         if key not in self._feeds:
             feed = Feed(client)
-            self._feeds[key] = feed, asyncio.create_task(feed.run())
-        self._pages[key] += 1
+            self._feeds[key] = _SharedFeed(feed, asyncio.create_task(feed.run()))
+        shared = self._feeds[key]
+        shared.pages += 1
         try:
-            yield self._feeds[key][0]
+            yield shared.feed
         finally:
-            self._pages[key] -= 1
-            if not self._pages[key]:
-                del self._pages[key]
-                _, task = self._feeds.pop(key)
-                task.cancel()
-                await asyncio.wait([task])
+            shared.pages -= 1
+            if not shared.pages:
+                del self._feeds[key]
+                shared.task.cancel()
+                await asyncio.wait([shared.task])

@@ -36,6 +36,7 @@ async def serve_file(request: web.Request) -> web.Response:
     if request.headers.get("If-None-Match") == etag:
         return web.Response(status=304, headers=headers)
     if "gzip" in request.headers.get("Accept-Encoding", ""):
-        content, headers["Content-Encoding"] = compressed, "gzip"
+        content = compressed
+        headers["Content-Encoding"] = "gzip"
     content_type = _TYPES.get(path.suffix, "text/plain")
     return web.Response(body=content, headers=headers, content_type=content_type, charset="utf-8")

@@ -42,7 +42,8 @@ class _Backlog:
                     self._add(line)
                 self.changed.set()
                 self.rows.sort(key=itemgetter("at"))
-                if (excess := len(self.rows) - defaults.PAGE_LOG_LINES) > 1:
+                excess = len(self.rows) - defaults.PAGE_LOG_LINES
+                if excess > 1:  # The remark that replaces them takes a row itself.
                     skipped = sum(row.get("skipped", 1) for row in self.rows[:excess])
                     self.rows[:excess] = [{"at": self.rows[excess - 1]["at"], "skipped": skipped}]
 
@@ -50,15 +51,18 @@ class _Backlog:
         sizes = list(accumulate(_ROW_BYTES + len(row.get("text", "")) for row in self.rows))
         count = bisect(sizes, _MESSAGE_BYTES)
         message = encode({"lines": self.rows[:count], "silent": self.silent})
-        self.rows, self.silent = self.rows[count:], {}
+        self.rows = self.rows[count:]
+        self.silent = {}
         return message
 
     def _add(self, line: LogLine) -> None:
-        data, source = line.line, (line.task_id, line.stream)
+        data = line.line
+        source = (line.task_id, line.stream)
         if not line.task_id:
             self.silent[line.node_id] = data.decode(errors="replace")
             return
-        is_rest, is_long = source in self._cut, len(data) > defaults.PAGE_LOG_LINE_BYTES
+        is_rest = source in self._cut
+        is_long = len(data) > defaults.PAGE_LOG_LINE_BYTES
         if data.endswith(b"\n"):
             self._cut.discard(source)
         elif is_long:
@@ -94,7 +98,8 @@ async def _logs(call: Call) -> AsyncGenerator[Json | str]:
                 backlog.changed.clear()
                 await backlog.changed.wait()
                 continue
-            yield (message := backlog.take())
+            message = backlog.take()
+            yield message
             await call.inputs.get()  # so that lines never queue up before the answers to other calls
             await asyncio.sleep(len(message) / defaults.PAGE_LOG_BYTES_PER_S + (0 if backlog.rows else _PAUSE_S))
         filling.result()

@@ -66,21 +66,11 @@ class RowTables:
         """
         old = self._previous
         all_services, groups, down = new.services_and_containers, new.groups, new.down
-        nodes, stacks = _changed(old.nodes, new.nodes), _changed(old.stacks, new.stacks)
-        # A container changes only with its tasks.
-        services, regrouped = _changed(old.services, new.services), _changed(old.groups, groups)
-        tasks = {key for each in regrouped for key in _changed(old.groups.get(each, {}), groups.get(each, {}))}
-        if flipped := old.down.keys() ^ down.keys():
-            tasks.update(task.id for task in new.tasks.values() if task.node_id in flipped)
-        tasks.update(key for service_id in services for key in groups.get(service_id, ()))
-        services.update(each.tasks[key].service_id for key in tasks for each in (old, new) if key in each.tasks)
+        nodes = _changed(old.nodes, new.nodes)
+        stacks = _changed(old.stacks, new.stacks)
+        services, tasks = _affected_services_and_tasks(old, new)
         self._settled.nodes -= nodes
-        self._settled.services -= services
-        if old.memory_kills != new.memory_kills:
-            killed = {name for name, kills in new.memory_kills.items() if kills != old.memory_kills.get(name)}
-            self._settled.services -= {
-                key for key, each in new.services.items() if each.spec.annotations.name in killed
-            }
+        self._settled.services -= services | _with_changed_memory_kills(old, new)
         problems = find_problems(new, self._settled)
         known = {id(event) for event in old.events}
         events = [event_row(event) for event in new.events if id(event) not in known]
@@ -105,7 +95,8 @@ class RowTables:
             "events": events,
         }
         message = {key: value for key, value in values.items() if value != self._values.get(key)}
-        self._previous, self._values = new, values
+        self._previous = new
+        self._values = values
         self._events = [*self._events, *events]
         del self._events[: len(self._events) - len(new.events)]  # those that the feed has dropped
         return message | {name: rows for name, rows in tables.items() if rows}
@@ -113,18 +104,45 @@ class RowTables:
     def _convert(
         self, table: str, ids: Iterable[str], objects: Mapping[str, Any], convert: Callable[[Any], Json]
     ) -> dict[str, Json | None]:
-        rows, changes = self._tables[table], dict[str, Json | None]()
+        rows = self._tables[table]
+        changes: dict[str, Json | None] = {}
         for object_id in ids:
             if object_id not in objects:
                 if rows.pop(object_id, None) is not None:
                     changes[object_id] = None
-            elif (row := convert(objects[object_id])) != rows.get(object_id):
+                continue
+            row = convert(objects[object_id])
+            if row != rows.get(object_id):
                 rows[object_id] = changes[object_id] = row
         return changes
 
 
 def _changed(old: Mapping[str, object], new: Mapping[str, object]) -> set[str]:
     return {key for key, item in new.items() if old.get(key) is not item} | (old.keys() - new.keys())
+
+
+def _affected_services_and_tasks(old: Snapshot, new: Snapshot) -> tuple[set[str], set[str]]:
+    """Returns the IDs of the services and of the tasks whose rows may have changed."""
+    services = _changed(old.services, new.services)
+    tasks: set[str] = set()
+    for service_id in _changed(old.groups, new.groups):
+        tasks |= _changed(old.groups.get(service_id, {}), new.groups.get(service_id, {}))
+    # A task's row also says whether its node is down, and whether its service has a newer version.
+    if flipped := old.down.keys() ^ new.down.keys():
+        tasks.update(task.id for task in new.tasks.values() if task.node_id in flipped)
+    for service_id in services:
+        tasks.update(new.groups.get(service_id, ()))
+    # A service's row counts its tasks. A container changes only with its tasks.
+    for snapshot in (old, new):
+        services.update(snapshot.tasks[key].service_id for key in tasks if key in snapshot.tasks)
+    return services, tasks
+
+
+def _with_changed_memory_kills(old: Snapshot, new: Snapshot) -> set[str]:
+    if old.memory_kills == new.memory_kills:
+        return set()
+    killed = {name for name, kills in new.memory_kills.items() if kills != old.memory_kills.get(name)}
+    return {key for key, service in new.services.items() if service.spec.annotations.name in killed}
 
 
 def _compact(**fields: object) -> Json:
@@ -135,7 +153,9 @@ def _compact(**fields: object) -> Json:
 def image_tag(image: str) -> str:
     """Returns the short form of an image's version: its tag, or else the start of its digest."""
     name, _, digest = image.partition("@")
-    return name.rpartition("/")[2].partition(":")[2] or digest.partition(":")[2][:7] or "latest"
+    tag = name.rpartition("/")[2].partition(":")[2]  # A colon before the last slash is that of a registry's port.
+    short_digest = digest.partition(":")[2][:7]
+    return tag or short_digest or "latest"
 
 
 def _cluster_row(info: ClusterInfoResponse) -> Json:
@@ -182,20 +202,28 @@ def _stack_row(stack: Stack) -> Json:
 
 def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
     spec, update = service.spec, service.update_status
-    container, resources, bounds = spec.task.container, spec.task.resources, spec.autoscale
+    container = spec.task.container
+    resources = spec.task.resources
+    bounds = spec.autoscale
     state = enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else ""
     counts = count_tasks(service, tasks, down)
-    ports: Sequence[types.PortConfig | types.PortStatus] = service.endpoint.ports or spec.endpoint.ports
     is_stopped = is_standalone(service) and not should_run(tasks)
+    ports: Sequence[types.PortConfig | types.PortStatus]
     if is_standalone(service):
+        mode = "container"
+        desired = 0 if is_stopped else 1
         ports = next((task.status.ports for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING), ())
+    else:
+        mode = spec.mode.WhichOneof("mode") or "replicated"
+        desired = desired_tasks(service) or 0
+        ports = service.endpoint.ports or spec.endpoint.ports
     return {
         "name": spec.annotations.name,
         "stack": spec.annotations.labels.get(NAMESPACE_LABEL, "") if service.stack_id else "",
-        "mode": "container" if is_standalone(service) else spec.mode.WhichOneof("mode") or "replicated",
+        "mode": mode,
         "image": container.image.partition("@")[0],
         "tag": image_tag(container.image),
-        "desired": int(not is_stopped) if is_standalone(service) else desired_tasks(service) or 0,
+        "desired": desired,
         "isStopped": is_stopped,
         "idleReplicas": spec.mode.replicated.replicas if service.idle_since_unix_ms else 0,
         "running": counts.running - counts.stopping,
@@ -260,7 +288,8 @@ def _task_state(task: Task, down: Container[str]) -> str:  # noqa: PLR0911 - one
 
 
 def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json:
-    status, container = task.status, task.status.container
+    status = task.status
+    container = task.status.container
     has_ended = status.state > types.TASK_STATE_RUNNING
     return _compact(
         service=task.service_id,

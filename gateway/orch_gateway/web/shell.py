@@ -29,7 +29,8 @@ _SKIP_S: Final = 5.0
 
 
 async def _shell(call: Call) -> AsyncGenerator[Json]:
-    task, size = call.text("task"), (call.integer("rows", _LARGEST_SIZE), call.integer("columns", _LARGEST_SIZE))
+    task = call.text("task")
+    size = (call.integer("rows", _LARGEST_SIZE), call.integer("columns", _LARGEST_SIZE))
     for shell in ("bash", "sh"):
         spawn = call.client.tasks.spawn(task, [shell], env={"TERM": "xterm-256color"}, stdin=True, tty=True, size=size)
         async with spawn as process:
@@ -49,10 +50,14 @@ class _Relay:
     """Carries input and output between a page and a process, with bounded buffers."""
 
     def __init__(self, call: Call, process: Process) -> None:
-        self._call, self._process = call, process
+        self._call = call
+        self._process = process
         self._keys: asyncio.Queue[bytes] = asyncio.Queue(PAGE_SHELL_WINDOW)
         self._output = bytearray()
-        self._unshown = self._written = 0
+        #: How many messages with output the page has yet to confirm.
+        self._unshown = 0
+        #: How many messages with keys have been written to the process, but not confirmed to the page.
+        self._written = 0
         self._skip_until_s = 0.0
         self._has_news, self._has_room = asyncio.Event(), asyncio.Event()
 
@@ -85,13 +90,14 @@ class _Relay:
             try:
                 match await self._call.inputs.get():
                     case {"keys": str(text)} if len(text) <= _BUFFER_BYTES:
-                        self._keys.put_nowait(keys := base64.b64decode(text))
+                        keys = base64.b64decode(text)
+                        self._keys.put_nowait(keys)
                         if _INTERRUPT in keys and self._unshown >= PAGE_SHELL_WINDOW // 2:
                             self._skip_until_s = time.monotonic() + _SKIP_S
                             self._has_room.set()
-                    case {"size": [int(rows), int(columns)]} if 0 <= min(rows, columns) <= max(rows, columns) < 2**16:
+                    case {"size": [int(rows), int(columns)]} if 0 <= rows < 2**16 and 0 <= columns < 2**16:
                         self._process.resize(rows, columns)
-                    case _:
+                    case _:  # {"shown": true}
                         self._unshown = max(self._unshown - 1, 0)
                         self._has_news.set()
             except (ValueError, asyncio.QueueFull) as error:

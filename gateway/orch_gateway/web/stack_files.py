@@ -61,6 +61,12 @@ def _problems(rows: list[Any]) -> tuple[Problem, ...]:
     return tuple(Problem(Mark(*mark) if mark else None, *rest) for mark, *rest in rows)
 
 
+def _exception_name(traceback: bytes) -> bytes:
+    """Reads the last line of Python's traceback, which is all that a crash leaves. The message may quote the file."""
+    last_line = traceback.rstrip().rpartition(b"\n")[2]
+    return last_line.partition(b":")[0]
+
+
 async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
     """Runs a job. A user has one at a time, so that nobody can take all the slots."""
     own = _turns.setdefault(user, asyncio.Semaphore())
@@ -69,7 +75,8 @@ async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
         request = json.dumps(
             {"job": job, "stored": base64.b64encode(stored.SerializeToString()).decode(), "text": text}
         )
-        pipe, environment = asyncio.subprocess.PIPE, {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+        pipe = asyncio.subprocess.PIPE
+        environment = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         child = await asyncio.create_subprocess_exec(
             *_COMMAND, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, cwd="/"
         )
@@ -79,8 +86,7 @@ async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
                     output, errors = await child.communicate(request.encode())
                 if not child.returncode:
                     return json.loads(output)
-                # Only the exception's name: its message may quote the file.
-                name = errors.rstrip().rpartition(b"\n")[2].partition(b":")[0]
+                name = _exception_name(errors)
                 if child.returncode > 0 and name != b"MemoryError":
                     raise ChildProcessError(name.decode(errors="replace"))
         finally:

@@ -23,7 +23,8 @@ def _counts(traffic: Traffic) -> Json:
 
 def _versions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
     """Returns the versions that have requests now or tasks that run, newest first."""
-    service, tasks = snapshot.services[route.service_id], snapshot.tasks_by_service[route.service_id]
+    service = snapshot.services[route.service_id]
+    tasks = snapshot.tasks_by_service[route.service_id]
     tags = {task.spec_version: image_tag(task.spec.container.image) for task in tasks}
     if len(set(tags.values())) == 1:  # they would not tell the versions apart
         tags.clear()
@@ -41,7 +42,8 @@ def _versions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
 
 
 async def _read(feed: Feed, object_id: str, _span_ms: int, _wait_ms: int) -> Json:
-    found, snapshot = await feed.client.routes.traffic(), await feed.wait_loaded()
+    found = await feed.client.routes.traffic()
+    snapshot = await feed.wait_loaded()
     services = {key for key, each in snapshot.services.items() if object_id in (key, each.stack_id)}
     routes = {each.host + each.path: each for each in found if each.service_id in services}
     rows = {name: _counts(each.total) | {"versions": _versions(snapshot, each)} for name, each in routes.items()}

@@ -52,19 +52,22 @@ async def poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 
     while True:
         asks_all = reader in (_read_overview, _read_stack, _read_service)
         period_ms = _PERIOD_MS * (slowdown(feed.snapshot()) if asks_all else 1)
-        number = (now_unix_ms() - _LAG_MS) // period_ms
+        round_number = (now_unix_ms() - _LAG_MS) // period_ms
         key = (reader, object_id, span_ms, wait_ms)
-        answer, is_complete = await feed.reads.result(key, number, partial(read, wait_ms))
+        answer, is_complete = await feed.reads.result(key, round_number, partial(read, wait_ms))
         yield answer
+        # If the short first wait has missed a node, the longer one follows at once.
         if is_complete or wait_ms == _WAIT_MS:
-            await asyncio.sleep(min((number + 1) * period_ms + _LAG_MS + 1 - now_unix_ms(), period_ms) / 1000)
+            next_round_ms = (round_number + 1) * period_ms + _LAG_MS + 1
+            await asyncio.sleep(min(next_round_ms - now_unix_ms(), period_ms) / 1000)
         wait_ms = _WAIT_MS
 
 
 def _sum(usage: Usage, curves: Sequence[UsageCurve], column: str) -> list[float]:
     total = [0.0] * usage.steps
     for curve in curves:
-        values, first = getattr(curve, column), curve.about.first_step
+        values = getattr(curve, column)
+        first = curve.about.first_step
         total[first : first + len(values)] = map(add, total[first:], values)
     return total
 
@@ -149,6 +152,7 @@ async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int)
     failures: Counter[int | str] = Counter()
     for task in feed.snapshot().tasks_by_service.get(service_id, ()):
         failures[task.slot or task.node_id] += bool(task.status.reason)
+    # The padding sorts slot 2 before slot 10.
     lanes = sorted(failures, key=lambda lane: (-failures[lane], str(lane).zfill(12)))[:_LANES]
     slots = [lane for lane in lanes if isinstance(lane, int)] if len(failures) > _LANES else []
     usage = await feed.client.nodes.usage(
@@ -156,9 +160,14 @@ async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int)
     )
     curves = sorted(usage.curves, key=lambda curve: (curve.about.until_unix_ms, curve.about.since_unix_ms))
     if len(failures) <= _LANES:  # there is room for slots that no longer exist
-        lanes = list(dict.fromkeys([*lanes, *(item.about.slot or item.node_id for item in reversed(curves))]))[:_LANES]
-    shown = [curve for curve in curves if (curve.about.slot or curve.node_id) in lanes][-_LINES:]
+        recent = [_lane(curve) for curve in reversed(curves)]
+        lanes = list(dict.fromkeys(lanes + recent))[:_LANES]
+    shown = [curve for curve in curves if _lane(curve) in lanes][-_LINES:]
     return _chart(usage, list(map(_task_line, shown))) | {"lanes": lanes, "hidden": max(len(failures) - _LANES, 0)}
+
+
+def _lane(curve: UsageCurve) -> int | str:
+    return curve.about.slot or curve.node_id
 
 
 def _task_line(curve: UsageCurve) -> Json:
@@ -193,7 +202,8 @@ async def _tasks(call: Call) -> AsyncGenerator[Json | str]:
 
 
 async def _history(call: Call) -> AsyncGenerator[Json | str]:
-    kind, hours = call.text("kind"), call.integer("hours")
+    kind = call.text("kind")
+    hours = call.integer("hours")
     reader = {"node": _read_node, "service": _read_service, "stack": _read_stack}.get(kind)
     if reader is None or hours not in (1, 6, 24):
         raise InvalidArgument("invalid request", "a chart shows a node, a service or a stack for 1, 6 or 24 hours")

@@ -52,7 +52,9 @@ def _occasion(snapshot: Snapshot) -> object:
 
 async def _volumes(call: Call) -> AsyncGenerator[Json]:
     """Yields the record at once, and then what the nodes list whenever that changes."""
-    node, feed, sent = call.text("node"), call.feed, None
+    node = call.text("node")
+    feed = call.feed
+    sent = None
     down = (await feed.wait_loaded()).down
     recorded = await call.client.volumes.recorded(node=node)
     yield {"copies": [_row(volume, is_unreachable=volume.node_id in down) for volume in recorded], "checked": False}

@@ -46,7 +46,8 @@ async def build_image(request: ApiRequest) -> web.StreamResponse:
 
 
 def _read_build(request: ApiRequest) -> Build:
-    query, arguments = request.http.query, _json(request, "buildargs")
+    query = request.http.query
+    arguments = _json(request, "buildargs")
     hosts = (host.partition("=" if "=" in host else ":") for host in query.getall("extrahosts", []))
     return Build(
         request.text("remote"),
@@ -87,8 +88,10 @@ async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | 
     is_quiet = request.flag("q")
     ignored = [name for name in _IGNORED.split() if request.flag(name)]
     warnings = [f"[Warning] the option {name} has no effect on orch's builder\n" for name in ignored]
-    held, has_started = deque(warnings, _QUIET_LINES), False
-    archive, node_id = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES), await request.backend.node_id()
+    held = deque(warnings, _QUIET_LINES)
+    has_started = False
+    archive = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES)
+    node_id = await request.backend.node_id()
     events = request.backend.client.images.build_archive(build, archive, logins=build_logins(request), node=node_id)
     try:
         async with aclosing(events):
@@ -98,12 +101,13 @@ async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | 
                 elif event.kind in _LINES:
                     has_started = True
                     held.append(_LINES[event.kind].format(event.text))
-                    yield None
+                    yield None  # sends the headers, even for a quiet build
                     while held and not is_quiet:
                         yield {"stream": held.popleft()}
     except OrchError:
-        for line in held if has_started else ():
-            yield {"stream": line}
+        if has_started:  # Otherwise a line would send the headers, and the error could not set the status.
+            for line in held:
+                yield {"stream": line}
         raise
     if is_quiet:
         yield {"stream": f"{image_id}\n"}

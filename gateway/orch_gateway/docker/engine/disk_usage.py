@@ -25,7 +25,8 @@ _FIELDS: Final = {"image": "Images", "container": "Containers", "volume": "Volum
 
 async def system_df(request: ApiRequest) -> web.Response:
     """Lists images, containers, volumes and the build cache with their sizes."""
-    backend, kinds = request.backend, set(request.http.query.getall("type", _FIELDS))
+    backend = request.backend
+    kinds = set(request.http.query.getall("type", _FIELDS))
     if unknown := kinds - _FIELDS.keys():
         raise InvalidArgument(f"invalid type {min(unknown)!r}", "", f"use one of {', '.join(_FIELDS)}")
     measured = (await backend.client.images.disk_usage(node=await backend.node_id()))[0].value

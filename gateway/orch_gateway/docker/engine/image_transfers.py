@@ -42,7 +42,8 @@ _NO_MANIFEST: Final[Json] = {
 }
 #: Byte counts are dropped while a slow client has this many reports to read. Messages are a few per layer.
 _PENDING_REPORTS: Final = 256
-#: For display only: clients redraw the lines with the same ID in place.
+#: For display only: clients redraw the lines with the same ID in place. Nodes, including those of 0.1.0, report a
+#: layer's status only as text, in the form that Docker prints.
 _LAYER_LINE: Final = re.compile(r"(?P<id>[0-9a-f]{12}): (?P<status>[A-Z].*)")
 
 
@@ -59,7 +60,8 @@ async def check_login(request: ApiRequest) -> web.Response:
 
 async def inspect_distribution(request: ApiRequest) -> web.Response:
     """Returns an image's digest and platforms in its registry, with which clients pin a service's image."""
-    name, node_id = request.reference, await request.backend.node_id()
+    name = request.reference
+    node_id = await request.backend.node_id()
     # No official image may replace the user's own, such as web:1.
     if "/" not in repository_of(name) and await _is_local_only(request, name, node_id):
         return web.json_response(_NO_MANIFEST)
@@ -112,7 +114,8 @@ async def _import(request: ApiRequest) -> AsyncGenerator[Json]:
 
 
 async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
-    login, node_id = header_login(request, name), await request.backend.node_id()
+    login = header_login(request, name)
+    node_id = await request.backend.node_id()
     pull = partial(
         request.backend.client.images.pull, name, login=login, platform=request.text("platform"), node=node_id
     )
@@ -129,7 +132,8 @@ async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
 async def push_image(request: ApiRequest) -> web.StreamResponse:
     """Pushes one tag, or all tags of a repository."""
     names = await _local_names(request, with_tag(request.reference, request.text("tag")))
-    images, node_id = request.backend.client.images, await request.backend.node_id()
+    images = request.backend.client.images
+    node_id = await request.backend.node_id()
 
     async def push_all() -> AsyncGenerator[Json]:
         for name in names:

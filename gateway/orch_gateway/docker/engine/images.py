@@ -47,22 +47,30 @@ async def find_image(backend: Backend, reference: str) -> calls.ImageInspectResu
 
 def with_tag(name: str, tag: str) -> str:
     """Applies a ``tag`` parameter, which may be empty or a digest, to an image name."""
-    return f"{repository_of(name)}{'@' if ':' in tag else ':'}{tag}" if tag else name
+    if not tag:
+        return name
+    separator = "@" if ":" in tag else ":"
+    return f"{repository_of(name)}{separator}{tag}"
 
 
 async def list_images(request: ApiRequest) -> web.Response:
     """Lists the images. A reference filter also hides their other names."""
     filters = request.filters("before", "dangling", "label", "label!", "reference", "since", "until")
-    conditions, dangling = filters.prune_filter(), filters.flag("dangling")
+    conditions = filters.prune_filter()
+    dangling = filters.flag("dangling")
     images = [
         image
         for image in await node_images(request.backend)
-        if is_selected(conditions, image.labels, image.created_at_unix_ms) and dangling in (None, not tags_of(image))
+        if is_selected(conditions, image.labels, image.created_at_unix_ms)
     ]
-    for key, sign in (("before", -1), ("since", 1)):
-        for reference in filters.values(key):
-            limit_ms = (await find_image(request.backend, reference)).image.created_at_unix_ms
-            images = [image for image in images if sign * (image.created_at_unix_ms - limit_ms) > 0]
+    if dangling is not None:
+        images = [image for image in images if dangling == (not tags_of(image))]
+    for reference in filters.values("before"):
+        before_ms = (await find_image(request.backend, reference)).image.created_at_unix_ms
+        images = [image for image in images if image.created_at_unix_ms < before_ms]
+    for reference in filters.values("since"):
+        since_ms = (await find_image(request.backend, reference)).image.created_at_unix_ms
+        images = [image for image in images if image.created_at_unix_ms > since_ms]
     if patterns := filters.values("reference") or request.text("filter").split():
         matchers = _matchers(patterns)
         for image in images:

@@ -26,8 +26,9 @@ async def list_volumes(request: ApiRequest) -> web.Response:
     dangling = filters.flag("dangling")
 
     def matches(volume: LocalVolume) -> bool:
+        is_unused = not (volume.used_by or volume.users)
         return (
-            dangling in (None, not (volume.used_by or volume.users))
+            dangling in (None, is_unused)
             and filters.equals("driver", volume.driver)
             and filters.has_labels(volume.labels)
             and filters.matches_name(volume.name)
@@ -80,7 +81,8 @@ async def remove_volume(request: ApiRequest) -> web.Response:
 async def prune_volumes(request: ApiRequest) -> web.Response:
     """Removes unused volumes. From API 1.42 on, named volumes need the filter ``all``."""
     filters = request.filters("all", "label", "label!")
-    named, only = filters.flag("all") or request.version < (1, 42), filters.prune_filter()
+    named = filters.flag("all") or request.version < (1, 42)
+    only = filters.prune_filter()
     request.backend.require_leader()
     if not request.backend.is_manager:
         raise Unavailable(

@@ -30,13 +30,16 @@ async def inspect_cluster(request: ApiRequest) -> web.Response:
 
 async def update_cluster(request: ApiRequest) -> web.Response:
     """Changes settings, turns autolock on or off, and rotates tokens, the unlock key or the root CA."""
-    handle, what = request.backend.client.cluster, "cannot update the cluster"
-    version, document = request.integer("version"), await request.document()
+    handle = request.backend.client.cluster
+    what = "cannot update the cluster"
+    version = request.integer("version")
+    document = await request.document()
     cluster = await handle.get()
     if version != cluster.meta.version_index:
         raise OutOfDate(what, "it has changed", "read it again and retry")
     spec = read_cluster_spec(document, cluster.spec)
-    encryption, is_locked = document.child("EncryptionConfig"), cluster.spec.autolock
+    encryption = document.child("EncryptionConfig")
+    is_locked = cluster.spec.autolock
     toggles_lock = "AutoLockManagers" in encryption and encryption.flag("AutoLockManagers") != is_locked
     rotates_key = not toggles_lock and request.flag("rotateManagerUnlockKey")
     if rotates_key and not is_locked:
@@ -66,7 +69,8 @@ async def unlock_key(request: ApiRequest) -> web.Response:
 
 async def init(request: ApiRequest) -> web.Response:
     """Creates a cluster, or with ``ForceNewCluster`` makes this manager the only one. Responds with the node's ID."""
-    backend, document = request.backend, await request.document()
+    backend = request.backend
+    document = await request.document()
     spec = read_cluster_spec(document.child("Spec"), ClusterSpec())
     spec.network.address_pools.extend(document.texts("DefaultAddrPool"))
     spec.network.subnet_prefix_length = document.integer("SubnetSize", high=32)
@@ -87,10 +91,12 @@ async def init(request: ApiRequest) -> web.Response:
 
 async def join(request: ApiRequest) -> web.Response:
     """Joins a cluster through the first of the given managers that responds."""
-    backend, document = request.backend, await request.document()
+    backend = request.backend
+    document = await request.document()
     if (await backend.node_info()).node_id:
         raise Unavailable(_ALREADY_MEMBER)
-    token, options = document.text("JoinToken"), _node_options(document)
+    token = document.text("JoinToken")
+    options = _node_options(document)
     failure: OrchError | None = None
     for address in document.texts("RemoteAddrs"):
         try:

@@ -53,7 +53,8 @@ async def find_network(backend: Backend, reference: str) -> Network:
         return find("network", networks, reference, lambda network: network.spec.annotations.name)
     except NotFound:
         team = stated_name(backend.principal.team)
-        if team and backend.is_manager and not starts_with_team(reference, team) and not may_be_id(reference):
+        is_outside_team = team and not starts_with_team(reference, team) and not may_be_id(reference)
+        if is_outside_team and backend.is_manager:
             try:
                 await backend.client.networks.get(reference)
             except NotFound as error:
@@ -81,7 +82,9 @@ async def list_networks(request: ApiRequest) -> web.Response:
     filters = request.filters("dangling", "driver", "id", "label", "name", "scope", "type")
     filters.restrict("type", "builtin", "custom")
     wants_unused = filters.values("dangling") and request.backend.is_manager
-    unused = {network.id for network in await request.backend.client.networks.unused()} if wants_unused else set()
+    unused: set[str] = set()
+    if wants_unused:
+        unused = {network.id for network in await request.backend.client.networks.unused()}
     documents = map(network_document, await _all_networks(request.backend))
     found = [document for document in documents if _matches(filters, document, unused)]
     if stack_deploys.hides_names(request, filters.values("label")):
@@ -174,7 +177,8 @@ async def remove_network(request: ApiRequest) -> web.Response:
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
     conditions = request.filters("label", "label!", "until").prune_filter()
-    backend, bridge = request.backend, default_network_name(request.backend.principal.team)
+    backend = request.backend
+    bridge = default_network_name(request.backend.principal.team)
     backend.require_leader()
     removed = await backend.client.networks.prune(only=conditions, keep=bridge) if backend.is_manager else []
     return web.json_response({"NetworksDeleted": removed or None})

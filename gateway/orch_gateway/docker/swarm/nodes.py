@@ -24,7 +24,8 @@ def list_nodes(request: ApiRequest, state: MirroredState) -> str:
     filters = request.filters("id", "name", "label", "node.label", "role", "membership")
     filters.restrict("role", "manager", "worker")
     filters.restrict("membership", "accepted", "pending")
-    nodes, cluster = state.nodes.values(), state.cluster
+    nodes = state.nodes.values()
+    cluster = state.cluster
     return json.dumps([_document(node, cluster) for node in nodes if _matches(node, filters)])
 
 
@@ -36,7 +37,8 @@ async def inspect_node(request: ApiRequest) -> web.Response:
 
 async def update_node(request: ApiRequest) -> web.Response:
     """Changes a node's labels, role or availability."""
-    version, document = request.integer("version"), await request.document()
+    version = request.integer("version")
+    document = await request.document()
     node = await request.backend.client.nodes.get(request.reference)
     if version != node.meta.version_index:
         raise OutOfDate(f"cannot update node {request.reference}", "it has changed", "read it again and retry")

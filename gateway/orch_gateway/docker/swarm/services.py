@@ -37,7 +37,8 @@ def find_service(state: MirroredState, reference: str) -> Service:
 
 async def list_services(request: ApiRequest, state: MirroredState) -> str:
     """Lists the services that match the filters, with their task counts on request."""
-    filters, with_status = request.filters("id", "name", "label", "mode", "runtime"), request.flag("status")
+    filters = request.filters("id", "name", "label", "mode", "runtime")
+    with_status = request.flag("status")
     filters.restrict("mode", "replicated", "global", "replicated-job", "global-job")
     counts = await request.backend.client.services.task_counts() if with_status else {}
     items = []
@@ -46,6 +47,7 @@ async def list_services(request: ApiRequest, state: MirroredState) -> str:
             text = state.json_of(service, service_document)
             if with_status:
                 status = service_status_document(service, counts[service.id])
+                # Extending the cached JSON saves converting the service again.
                 text = f'{text.removesuffix("}")},"ServiceStatus":{json.dumps(status)}}}'
             items.append(text)
     return f"[{','.join(items)}]"
@@ -63,7 +65,8 @@ async def create_service(request: ApiRequest) -> web.Response:
     """Creates a service. One without a name gets a random one."""
     spec, warnings = read_service_spec(await request.document())
     if not spec.annotations.name:
-        team, suffix = stated_name(request.backend.principal.team), secrets.token_hex(4)
+        team = stated_name(request.backend.principal.team)
+        suffix = secrets.token_hex(4)
         # The names TEAM_* are reserved if the administrators have kept the stack TEAM.
         spec.annotations.name = f"{team}-{suffix}" if team else f"service_{suffix}"
     check_new_service(request, spec)
@@ -80,7 +83,9 @@ async def update_service(request: ApiRequest) -> web.Response:
 
 
 async def _try_update(request: ApiRequest) -> web.Response:
-    version, body, rollback = request.integer("version"), await request.document(), request.text("rollback")
+    version = request.integer("version")
+    body = await request.document()
+    rollback = request.text("rollback")
     if rollback not in {"", "none", "previous"}:
         raise InvalidArgument(f"invalid rollback {rollback!r}", "", "use previous or none")
     state = await _latest(request)

@@ -48,15 +48,20 @@ def note_info(request: ApiRequest) -> None:
 
 
 def _deploy(request: ApiRequest) -> Deploy:
+    """Returns the deploy on this connection, or a blank one that began too long ago to have any effect."""
     transport = request.http.transport
-    return (transport and request.http.app[DEPLOYS].get(transport)) or Deploy(-_START_S)
+    deploy = request.http.app[DEPLOYS].get(transport) if transport else None
+    return deploy or Deploy(started_s=-_START_S)
 
 
 def hides_names(request: ApiRequest, labels: list[str]) -> bool:
     """Returns whether a list of networks with these label filters is the one that a deploy asks for."""
     deploy = _deploy(request)
-    key, _, stack = labels[0].partition("=") if len(labels) == 1 else ("", "", "")
-    if key != NAMESPACE_LABEL or deploy.stack or time.monotonic() - deploy.started_s >= _START_S:
+    if len(labels) != 1:
+        return False
+    key, _, stack = labels[0].partition("=")
+    expects_list = not deploy.stack and time.monotonic() - deploy.started_s < _START_S
+    if key != NAMESPACE_LABEL or not expects_list:
         return False
     deploy.stack = stack
     return True
@@ -74,11 +79,12 @@ async def redeploy(request: ApiRequest, network: Network, spec: NetworkSpec, ign
     Raises:
         FailedPrecondition: A setting has changed, and no service of the stack could carry the warning.
     """
-    client, name = request.backend.client, spec.annotations.name
+    client = request.backend.client
+    name = spec.annotations.name
     old, new = _settings(network.spec), _settings(spec)
     if changed := ", ".join(key for key in old if old[key] != new[key]):
         why = f"{changed} of a network cannot change"
-        if not any(not each.pending_delete for each in await client.services.list(stack=network.stack_id)):
+        if all(each.pending_delete for each in await client.services.list(stack=network.stack_id)):
             raise FailedPrecondition(f"network {name} exists", why, f"remove it first: docker network rm {name}")
         why = _deploy(request).differences[name] = f"network {name} is unchanged: {why}"
         _deploy(request).warnings.append(f"{why}; {_ADVICE}")
@@ -101,7 +107,8 @@ def check_new_service(request: ApiRequest, spec: ServiceSpec) -> None:
 def take_warnings(request: ApiRequest) -> list[str]:
     """Returns the warnings that have not been shown yet."""
     deploy = _deploy(request)
-    warnings, deploy.warnings = deploy.warnings, []
+    warnings = deploy.warnings
+    deploy.warnings = []
     return warnings
 
 

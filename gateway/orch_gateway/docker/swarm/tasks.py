@@ -37,17 +37,17 @@ async def list_tasks(request: ApiRequest, state: MirroredState) -> str:
     if not service_ids:
         service_ids = [key for key, each in state.services.items() if filters.has_labels(each.spec.annotations.labels)]
         if node_ids and state.followed is not None:
+            # Asking for the tasks of every service would make the mirror follow all of them from now on.
             on_nodes = {task.service_id for task in await request.backend.client.tasks.list(brief=True, node=node_ids)}
             service_ids = [key for key in service_ids if key in on_nodes]
     state = await request.http.app[MIRRORS].with_tasks(request.backend, service_ids)
     listed = _awaited if "true" in filters.values("_up-to-date") else _listed
-    items = (
-        text
-        for service_id in service_ids
-        if service_id in state.services
-        for task, text in listed(state, state.services[service_id], filters)
-        if not node_ids or task.node_id in node_ids
-    )
+    items: list[str] = []
+    for service_id in service_ids:
+        if service := state.services.get(service_id):  # The newer state may lack it.
+            items += (
+                text for task, text in listed(state, service, filters) if not node_ids or task.node_id in node_ids
+            )
     return f"[{','.join(items)}]"
 
 
@@ -66,18 +66,19 @@ def _awaited(state: MirroredState, service: Service, filters: Filters) -> Iterat
     exit, a surplus task counts until it has stopped, and a replacement counts only once its predecessor has.
     """
     tasks = state.tasks_by_service[service.id]
-    stopping = (
-        [] if is_job(service) else [each for each in tasks if is_stopping(each) and each.node_id not in state.down]
-    )
-    shared = {slot_of(task) for task in stopping}
+    stopping = []
+    if not is_job(service):
+        stopping = [each for each in tasks if is_stopping(each) and each.node_id not in state.down]
+    stopping_slots = {slot_of(task) for task in stopping}
     surplus = {task.id for task in stopping if task.desired_state == TASK_STATE_REMOVE}
     for task, text in _listed(state, service, filters):
         if task.id in surplus:
             yield task, json.dumps({**json.loads(text), "DesiredState": "running"})
-        elif belongs_to(task, service) and not (
-            slot_of(task) in shared and task.status.state == task.desired_state == TASK_STATE_RUNNING
-        ):
-            yield task, text
+        elif belongs_to(task, service):
+            is_running = task.status.state == task.desired_state == TASK_STATE_RUNNING
+            awaits_predecessor = is_running and slot_of(task) in stopping_slots
+            if not awaits_predecessor:
+                yield task, text
 
 
 async def inspect_task(request: ApiRequest, state: MirroredState) -> str:

@@ -22,7 +22,8 @@ async def attach_container(request: ApiRequest) -> web.StreamResponse:
     """Sends earlier output (``logs``), and connects the client to the process until it exits (``stream``)."""
     keys = requested_keys(request.text("detachKeys"))
     task = await find_container(request.backend, request.reference)
-    if is_standalone(task) and has_ended(task) and request.flag("stream") and not request.flag("logs"):
+    wants_only_new_output = request.flag("stream") and not request.flag("logs")
+    if wants_only_new_output and is_standalone(task) and has_ended(task):
         task = await standalone.next_run(request.backend, task)  # docker start --attach
     streams = {name: request.flag(name) for name in ("stdin", "stdout", "stderr")}
     async with AsyncExitStack() as stack:
@@ -51,7 +52,8 @@ async def _send_log(request: ApiRequest, task: Task, connection: HijackedConnect
 
 async def resize_container(request: ApiRequest) -> web.Response:
     """Resizes the terminal of the main process, by attaching to it briefly."""
-    size, task = requested_size(request), await running_container(request)
+    size = requested_size(request)
+    task = await running_container(request)
     async with request.backend.client.tasks.attach(task.id, size=size):
         return web.Response()
 

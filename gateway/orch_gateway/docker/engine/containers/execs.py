@@ -106,7 +106,7 @@ async def _running(backend: Backend, instance: ExecInstance) -> AsyncIterator[Pr
         instance.process = backend.client.tasks.spawn(
             command.task_id,
             command.command,
-            env=dict(entry.partition("=")[::2] for entry in command.env),
+            env=dict(entry.split("=", 1) for entry in command.env),
             user=command.user,
             working_dir=command.working_dir,
             stdin=command.interactive,
@@ -145,7 +145,8 @@ async def _start_detached(backend: Backend, instance: ExecInstance) -> None:
 
 async def resize_exec(request: ApiRequest) -> web.Response:
     """Resizes a command's terminal. The request may overtake the one that starts the command."""
-    instance, size = _table.get(request.backend.principal, request.reference), requested_size(request)
+    instance = _table.get(request.backend.principal, request.reference)
+    size = requested_size(request)
     instance.command.rows, instance.command.columns = size
     if instance.process is not None:
         instance.process.resize(*size)

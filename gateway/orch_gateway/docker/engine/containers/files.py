@@ -45,7 +45,8 @@ async def stat_path(request: ApiRequest) -> web.Response:
 
 async def get_archive(request: ApiRequest) -> web.StreamResponse:
     """Sends a file or directory as a tar archive."""
-    task, path = await _container(request), _path(request)
+    task = await _container(request)
+    path = _path(request)
     chunks = request.backend.client.tasks.copy_from(task.id, path, contents_only=path.endswith("/."))
     return await stream_bytes(request, chunks, "application/x-tar", headers=await _stat_header(request, task))
 
@@ -85,10 +86,11 @@ async def export_container(request: ApiRequest) -> web.StreamResponse:
 
 async def commit_container(request: ApiRequest) -> web.Response:
     """Creates an image from a container."""
-    task, name = await _container(request, request.text("container")), request.text("repo")
+    task = await _container(request, request.text("container"))
+    name = request.text("repo")
     image = await request.backend.client.tasks.commit(
         task.id,
-        name and with_tag(name, request.text("tag")),
+        with_tag(name, request.text("tag")) if name else "",
         changes=[line for change in request.http.query.getall("changes", []) for line in change.splitlines()],
         author=request.text("author"),
         message=request.text("comment"),

@@ -65,8 +65,9 @@ async def stop_container(request: ApiRequest) -> web.Response:
 async def restart_container(request: ApiRequest) -> web.Response:
     """Stops a container so that its service replaces it, because a task never runs twice."""
     task = await find_container(request.backend, request.reference)
-    is_replaced = task.spec.restart.condition not in {RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE}
-    if not (is_running(task) and is_replaced) or task.HasField("job_iteration"):
+    always_restarts = task.spec.restart.condition not in {RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE}
+    would_be_replaced = is_running(task) and always_restarts and not task.HasField("job_iteration")
+    if not would_be_replaced:
         raise ApiError(
             409,
             f"cannot restart {task_name(task)}: a task runs only once, and stopping this one would not start "
@@ -118,7 +119,8 @@ async def remove_container(request: ApiRequest) -> web.Response:
 
 async def _stop(request: ApiRequest, task: Task) -> None:
     """Stops a container with the parameters of a stop or restart request."""
-    backend, grace_ms = request.backend, None
+    backend = request.backend
+    grace_ms = None
     if request.text("t"):
         seconds = request.integer("t")
         grace_ms = 1000 * (seconds if 0 <= seconds < _LONGEST_GRACE_S else _LONGEST_GRACE_S)

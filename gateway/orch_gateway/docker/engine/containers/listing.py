@@ -51,18 +51,22 @@ _volume_directories: Final[dict[str, str]] = {}
 
 async def list_containers(request: ApiRequest) -> web.Response:
     """Lists the containers of this node, newest first."""
-    filters, limit = request.filters(*_FILTERS), request.integer("limit", 0)
+    filters = request.filters(*_FILTERS)
+    limit = request.integer("limit", 0)
     filters.restrict("status", "created", "restarting", "running", "removing", "paused", "exited", "dead")
     filters.restrict("health", "starting", "healthy", "unhealthy", "none")
     filters.restrict("is-task", "true", "false")
     tasks = await local_containers(request.backend)
-    if not (request.flag("all") or limit > 0 or filters.values("status")):
+    includes_stopped = request.flag("all") or limit > 0 or filters.values("status")
+    if not includes_stopped:
         tasks = [task for task in tasks if is_running(task) or is_restarting(task)]
     tasks = [task for task in tasks if filters.matches_name(task_name(task), f"/{task_name(task)}")]
-    for key, sign in (("since", 1), ("before", -1)):
-        for reference in filters.values(key)[-1:]:
-            bound_ms = created_at_ms(await find_container(request.backend, reference))
-            tasks = [task for task in tasks if sign * (created_at_ms(task) - bound_ms) > 0]
+    if since := filters.values("since"):
+        since_ms = created_at_ms(await find_container(request.backend, since[-1]))
+        tasks = [task for task in tasks if created_at_ms(task) > since_ms]
+    if before := filters.values("before"):
+        before_ms = created_at_ms(await find_container(request.backend, before[-1]))
+        tasks = [task for task in tasks if created_at_ms(task) < before_ms]
     now_ms = now_unix_ms()
     described = ((each, each.summary(now_ms)) for each in await describe(request.backend, tasks))
     sizes = await ContainerSizes.measure(request.backend) if tasks and request.flag("size") else None
@@ -102,10 +106,12 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
     """Collects the images and network names of tasks that are on the same node."""
     if not tasks:
         return []
-    node, address = NodeFacts(tasks[0].node_id, ""), ""
+    node = NodeFacts(tasks[0].node_id, "")
+    address = ""
     with suppress(OrchError):  # The node may have been removed.
         stored = await backend.client.nodes.get(node.id)
-        node, address = NodeFacts.of(stored), stored.status.address
+        node = NodeFacts.of(stored)
+        address = stored.status.address
     networks = {each.id: as_shown(each, backend.principal.team) for each in await backend.client.networks.list()}
     references = [
         task.status.image_id or task.spec.container.image_digest or task.spec.container.image for task in tasks
@@ -122,9 +128,12 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
 
 
 async def _volume_directory(backend: Backend, node_id: str) -> str:
+    if node_id in _volume_directories:
+        return _volume_directories[node_id]
     with suppress(OrchError):  # The node may be down.
-        for volume in () if node_id in _volume_directories else await backend.client.volumes.list(node=node_id):
-            if volume.mountpoint.endswith(suffix := f"/{volume.name}/_data"):
+        for volume in await backend.client.volumes.list(node=node_id):
+            suffix = f"/{volume.name}/_data"
+            if volume.mountpoint.endswith(suffix):
                 _volume_directories[node_id] = volume.mountpoint.removesuffix(suffix)
     return _volume_directories.get(node_id, "")
 
@@ -147,7 +156,8 @@ async def _image(backend: Backend, node_id: str, reference: str) -> tuple[str, D
 
 
 def _matches(filters: Filters, container: DescribedContainer, summary: Json) -> bool:
-    task, endpoints = container.task, summary["NetworkSettings"]["Networks"]
+    task = container.task
+    endpoints = summary["NetworkSettings"]["Networks"]
     volumes = {mount.get(key) for mount in summary["Mounts"] for key in ("Name", "Source", "Destination")}
 
     def is_network(value: str) -> bool:

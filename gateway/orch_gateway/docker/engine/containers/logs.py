@@ -78,8 +78,9 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat, *, follow: 
     since_ns, until_ns = request.time_ns("since"), request.time_ns("until")
     if not (request.flag("stdout") or request.flag("stderr")):
         raise InvalidArgument("no stream is selected", "", "set stdout=1, stderr=1 or both")
-    yield b""
-    tail, problems = request.text("tail"), {}
+    yield b""  # sends the headers
+    tail = request.text("tail")
+    problems = {}
     batches = request.backend.client.tasks.log_batches(
         target,
         follow=follow,
@@ -98,11 +99,10 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat, *, follow: 
                     problems[line.node_id] = line.line.decode(errors="replace")
                 elif problems and follow:
                     problems.pop(line.node_id, None)  # it has returned
-            selected = [
-                line
-                for line in lines
-                if line.task_id and since_ns <= line.timestamp_unix_ns <= (until_ns or line.timestamp_unix_ns)
-            ]
+            # The request has milliseconds, but Docker's limits are in nanoseconds.
+            selected = [line for line in lines if line.task_id and line.timestamp_unix_ns >= since_ns]
+            if until_ns:
+                selected = [line for line in selected if line.timestamp_unix_ns <= until_ns]
             if form.details and form.service_id:
                 request.http.app[LOGGED_TASKS].note(request.backend.principal, form.service_id, selected)
             yield b"".join(map(form.encode, selected))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 from orch import InvalidArgument, NotFound
@@ -25,7 +25,7 @@ from orch_support.waiting import wait_for_event
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
 _restarts: Final[dict[str, asyncio.Event]] = {}
-_TEMPORARY_NAME: Final = re.compile("([0-9a-f]{12})_(.+)")
+_TEMPORARY_NAME: Final = re.compile("(?P<id>[0-9a-f]{12})_(?P<name>.+)")
 
 
 def has_container(task: Task) -> bool:
@@ -48,9 +48,13 @@ def own_name(backend: Backend, name: str) -> str:
     While Compose replaces a container, it calls the new one ``ID_NAME``. That is not one of a team's names, so
     its members get ``NAME_ID``.
     """
-    name, team = name.removeprefix("/"), stated_name(backend.principal.team)
+    name = name.removeprefix("/")
+    team = stated_name(backend.principal.team)
     match = _TEMPORARY_NAME.fullmatch(name)
-    return f"{match[2]}_{match[1]}" if match and team and not starts_with_team(name, team) else name
+    is_outside_team = team and not starts_with_team(name, team)
+    if match and is_outside_team:
+        return f"{match['name']}_{match['id']}"
+    return name
 
 
 async def find_container(backend: Backend, reference: str) -> Task:
@@ -68,18 +72,32 @@ async def find_container(backend: Backend, reference: str) -> Task:
     found = best_matches(reference, await local_containers(backend), names_of)
     # A local container may be named like the ID, or the full name, of a task on another node.
     has_id = may_be_id(reference.rpartition(".")[2])
-    if backend.is_manager and (has_id or not found) and reference not in map(container_id, found):
-        with suppress(NotFound, *(() if has_id else (InvalidArgument,))):
-            task = await backend.client.tasks.get(reference)
-            is_new = container_id(task) not in map(container_id, found)
-            if is_new and has_container(task) and (has_id or reference == task_name(task)):
-                found = best_matches(reference, [*found, task], names_of)
+    local_ids = {container_id(task) for task in found}
+    may_be_elsewhere = (has_id or not found) and reference not in local_ids
+    if backend.is_manager and may_be_elsewhere:
+        task = await _find_in_cluster(backend, reference, has_id=has_id)
+        if task is not None and container_id(task) not in local_ids:
+            found = best_matches(reference, [*found, task], names_of)
     if len(found) > 1:
         raise InvalidArgument(f"several containers have the name or ID prefix {reference}", "", "use the full ID")
     if not found:
         await backend.require_all_containers(reference)
         raise NotFound(f"No such container: {reference}")
     return found[0]
+
+
+async def _find_in_cluster(backend: Backend, reference: str, *, has_id: bool) -> Task | None:
+    """Asks the manager. It also accepts short names such as ``web.1``, which are not names of containers."""
+    try:
+        task = await backend.client.tasks.get(reference)
+    except NotFound:
+        return None
+    except InvalidArgument:
+        if has_id:
+            raise
+        return None
+    is_meant = has_id or reference == task_name(task)
+    return task if is_meant and has_container(task) else None
 
 
 @contextmanager
@@ -100,7 +118,8 @@ async def find_settled_container(request: ApiRequest) -> Task:
     An attached ``compose up`` inspects a container that has died, and ends if it seems to stay stopped.
     """
     task = await find_container(request.backend, request.reference)
-    if is_running(task) or (done := _restarts.get(container_key(task))) is None:
+    done = _restarts.get(container_key(task))
+    if is_running(task) or done is None:
         return task
     await wait_for_event(done, defaults.RPC_TIMEOUT_MS / 1000)
     return await find_container(request.backend, container_id(task))

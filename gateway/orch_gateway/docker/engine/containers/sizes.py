@@ -23,7 +23,8 @@ class ContainerSizes:
     @classmethod
     async def measure(cls, backend: Backend, node_id: str = "") -> Self:
         """Asks a node, by default this one."""
-        images, node_id = backend.client.images, node_id or await backend.node_id()
+        images = backend.client.images
+        node_id = node_id or await backend.node_id()
         measured = await images.disk_usage(node=node_id, only_containers=True)
         return cls(measured[0].value, await images.list(node=node_id))
 

@@ -53,9 +53,11 @@ def either(for_standalone: _Operation, for_task: Handler) -> Handler:
 
 async def create(request: ApiRequest) -> web.Response:
     """Creates a container on this node, and responds once it is ready to start."""
-    backend, node = request.backend, await request.backend.node_info()
+    backend = request.backend
+    node = await request.backend.node_info()
     backend.require_manager(f'To run a container here, use "orch run --node {node.hostname} IMAGE" on a manager')
-    node_id, body = node.node_id, await request.document()
+    node_id = node.node_id
+    body = await request.document()
     name = own_name(backend, request.text("name")) or await backend.client.containers.new_name()
     sources = body.child("HostConfig").texts("VolumesFrom")
     inherited = [mount for source in reversed(sources) for mount in await _mounts_from(backend, node_id, source)]
@@ -107,7 +109,8 @@ async def _refuse_task(request: ApiRequest) -> web.Response:
 
 async def _mounts_from(backend: Backend, node_id: str, source: str) -> list[Mount]:
     """Returns the mounts for ``--volumes-from CONTAINER[:ro]``. The manager admits them like any others."""
-    (reference, _, mode), what = source.partition(":"), f"cannot use the volumes of {source}"
+    reference, _, mode = source.partition(":")
+    what = f"cannot use the volumes of {source}"
     try:
         task = await find_container(backend, reference)
     except NotFound as error:  # After a 404, the client would pull the image.
@@ -181,7 +184,8 @@ async def restart(request: ApiRequest, container: Container) -> web.Response:
 
 async def kill(request: ApiRequest, container: Container) -> web.Response | None:
     """As in Docker, keeps a container from restarting after SIGKILL or its stop signal."""
-    number, task = signal_number(request.text("signal") or "KILL"), container.task
+    number = signal_number(request.text("signal") or "KILL")
+    task = container.task
     if not container.is_running or not number:
         return None
     if number == signal.SIGKILL or is_restarting(task):
@@ -210,13 +214,18 @@ async def remove(request: ApiRequest, container: Container) -> web.Response | No
 
 async def prune(request: ApiRequest) -> web.Response:
     """Removes this node's standalone containers that are not running."""
-    backend, conditions = request.backend, request.filters("label", "label!", "until").prune_filter()
+    backend = request.backend
+    conditions = request.filters("label", "label!", "until").prune_filter()
     backend.require_leader()
-    removed, freed_bytes, sizes = [], 0, None
-    for task in await local_containers(backend) if backend.is_manager else ():
+    removed = []
+    freed_bytes = 0
+    sizes = None
+    tasks = await local_containers(backend) if backend.is_manager else []  # Only a manager can remove a container.
+    for task in tasks:
         is_wanted = is_selected(conditions, task.spec.container.labels, created_at_ms(task))
         if is_standalone(task) and is_wanted and not is_running(task):
-            sizes = sizes or await ContainerSizes.measure(backend)
+            if sizes is None:
+                sizes = await ContainerSizes.measure(backend)
             if await backend.client.containers.remove_if_stopped(task):
                 removed.append(container_id(task))
                 freed_bytes += sizes.layer_bytes(task)
@@ -242,7 +251,8 @@ def _stop_options(request: ApiRequest) -> dict[str, Any]:
 
 async def change_networks(request: ApiRequest) -> web.Response:
     """Connects or disconnects a standalone container. The name of a service is accepted too, and updates it."""
-    backend, body = request.backend, await request.document()
+    backend = request.backend
+    body = await request.document()
     member = await _network_member(backend, body.text("Container"))
     attachment = read_attachment(request.reference, body.child("EndpointConfig"))
     containers = backend.client.containers

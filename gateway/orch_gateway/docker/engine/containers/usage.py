@@ -37,7 +37,8 @@ async def list_processes(request: ApiRequest) -> web.Response:
 
 
 def _process_row(process: ContainerProcess, parent_pid: int) -> list[str]:
-    started_s, cpu_s = process.started_at_unix_ms / 1000, process.cpu_time_ms // 1000
+    started_s = process.started_at_unix_ms / 1000
+    cpu_s = process.cpu_time_ms // 1000
     return [
         process.user,
         str(process.node_pid),
@@ -56,10 +57,12 @@ async def container_stats(request: ApiRequest) -> web.StreamResponse:
     task = await find_container(backend, request.reference)
     if request.flag("stream", default=True):
         return await stream_json(request, _samples(backend, task))
-    previous, current = TaskStats(), await _sample(backend, task)
+    previous = TaskStats()
+    current = await _sample(backend, task)
     if current.task_id and not request.flag("one-shot"):
         await asyncio.sleep(_SAMPLE_INTERVAL_S)  # The client computes the CPU load from two samples.
-        previous, current = current, await _sample(backend, task)
+        previous = current
+        current = await _sample(backend, task)
     return web.json_response(stats_document(task, current, previous))
 
 
