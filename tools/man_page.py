@@ -57,11 +57,9 @@ def render() -> str:
         shortcuts = " or ".join(f"orch {shortcut}" for shortcut in GROUPS[group].commands[name].shortcuts)
         parser.description = f"{f'Short form: {shortcuts}.' if shortcuts else ''} {parser.epilog or ''}".strip()
     page = Manpage(root, format="single-commands-section")
-    page.source, page.manual, page.description = (
-        f"orch {VERSION}",
-        "User Commands",
-        "an orchestrator for small clusters",
-    )
+    page.source = f"orch {VERSION}"
+    page.manual = "User Commands"
+    page.description = "an orchestrator for small clusters"
     for heading, content in SECTIONS.items():
         page.add_section(heading, "=", content)
     # roff would drop a line of help that starts with a quote or a dot, as an unknown macro.

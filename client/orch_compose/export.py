@@ -90,7 +90,7 @@ class _Writer:
 
     def _service(self, spec: ServiceSpec) -> _Table:
         task = spec.task
-        container = spec.task.container
+        container = task.container
         table = {"image": container.image, **_table(spec)}
         _put_mode(table, spec)
         for key, is_set in (("entrypoint", container.entrypoint_set), ("command", container.args_set)):

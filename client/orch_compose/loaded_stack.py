@@ -1,4 +1,4 @@
-"""The result of loading. It is apart from the loader, so that code which only passes it on does not import YAML."""
+"""The result of loading. It has its own module, so that code that only passes it on does not import YAML."""
 
 from __future__ import annotations
 

@@ -117,7 +117,7 @@ def _security_option(directory: str, node: Node) -> Node:
 def _volume(directory: str, node: Node) -> Node:
     if isinstance(node, ScalarNode):
         source, colon, rest = node.text.partition(":")
-        if colon and source.startswith("."):  # any other source is absolute, or the name of a volume
+        if colon and source.startswith("."):  # any other source is absolute, starts with ~, or names a volume
             return _with_text(node, f"{_join(directory, source)}:{rest}")
     elif isinstance(node, MapNode):
         kind = node.entries.get("type")

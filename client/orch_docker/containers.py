@@ -195,8 +195,8 @@ class DescribedContainer:
 
     def _state(self) -> Json:
         task = self.task
-        status = last_run(self.task)
-        health = self.task.status.health
+        status = last_run(task)
+        health = task.status.health
         state: Json = {
             "Status": container_state(task),
             "Running": is_running(task) or is_restarting(task),

@@ -45,7 +45,7 @@ def info_document(node: NodeInfoResponse) -> Json:
         "RemoteManagers": [{"NodeID": "", "Addr": address} for address in node.manager_addresses] or None,
     }
     host = node.host
-    engine = node.host.description.engine
+    engine = host.description.engine
     description = description_document(host.description)
     release: dict[str, str] = {}
     with suppress(OSError):

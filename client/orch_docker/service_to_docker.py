@@ -160,7 +160,7 @@ def desired_state_name(task: Task) -> str:
 
 def _task_status(task: Task) -> Json:
     status = task.status
-    container = task.status.container
+    container = status.container
     ports = [write_fields(PORT_STATUS, port) for port in status.ports if port.mode == PUBLISH_MODE_HOST]
     document: Json = {
         "Timestamp": timestamp_ms(status.timestamp_unix_ms),

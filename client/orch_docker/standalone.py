@@ -111,7 +111,7 @@ def read_standalone_spec(
     spec, warnings = read_service_spec(Document({"Name": name, "TaskTemplate": _task_template(body, host)}))
     warnings += ignored_warnings(host)
     task = spec.task
-    container = spec.task.container
+    container = task.container
     spec.standalone_state = types.TASK_STATE_READY
     _read_standalone_config(body, host, task.standalone)
     if node_id:

@@ -72,11 +72,11 @@ class Text(Syntax):
         self._spell = spell
 
     def parse(self, text: str) -> Any:
-        """Calls the parser."""
+        """Returns the value of a text."""
         return self._parse(text)
 
     def spell(self, value: Any) -> object:
-        """Calls its reverse."""
+        """Returns the text for a value."""
         return self._spell(value)
 
 

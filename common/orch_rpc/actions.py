@@ -285,7 +285,8 @@ def rebalance(request: control.RebalanceRequest, _find: Finder) -> AuditAction:
 
 def set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
     """Describes what changes about a team."""
-    old, new, subject = request.previous, request.team, f"team {request.team.name}"
+    old, new = request.previous, request.team
+    subject = f"team {request.team.name}"
     changes = []
     for name in _changed_fields(old, new):
         if name in ("privileges", "domains", "networks", "constraints"):

@@ -298,7 +298,7 @@ class Extractor:
         """Removes AUFS directories such as `.wh..wh.plnk`. They were unpacked because hard links point into them."""
         found = [parts for parts in self._directories if parts and parts[-1].startswith(_AUFS_PREFIX)]
         for parts in found:
-            if parts in self._directories:  # It may have gone with an outer one.
+            if parts in self._directories:  # It may have been removed with its parent.
                 self._clear(root, parts)
 
 

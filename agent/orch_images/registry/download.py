@@ -155,7 +155,7 @@ class Downloads:
             except (urllib3.exceptions.HTTPError, ConnectionError, TimeoutError, TooSlow) as error:
                 reason = error
             if received < blob.size_bytes:
-                # A trickle is no progress: a registry could otherwise keep the pull alive with a few bytes at a time.
+                # A trickle does not count, or a registry could keep the pull alive with a few bytes at a time.
                 has_progressed = received > before and not isinstance(reason, TooSlow)
                 failures = 0 if has_progressed else failures + 1
                 if failures >= ATTEMPTS:

@@ -114,7 +114,7 @@ class RegistryTransport:
         _, host = origin
         headers = {**headers, "Host": host}  # The connection is made to an address, and does not know the name.
         reached = self._reached.get(origin)
-        failure: Exception = self._refusal(url)  # This stands if no address is permitted.
+        failure: Exception = self._refusal(url)  # Raised if no address is permitted.
         last_reached_first = sorted(addresses.resolve(target.host or ""), key=lambda address: address != reached)
         for address in last_reached_first:
             is_restricted = not endpoint.allow_local and addresses.is_node_only(address)

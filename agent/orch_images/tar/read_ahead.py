@@ -48,7 +48,7 @@ class ReadAhead:
         try:
             while True:
                 chunk = self._source.read(CHUNK_BYTES)
-                is_wanted = self._put(chunk)  # The empty chunk is queued too: it tells the reader of the end.
+                is_wanted = self._put(chunk)  # The empty chunk is queued too: it marks the end.
                 if not is_wanted or not chunk:
                     return
         except BaseException as error:

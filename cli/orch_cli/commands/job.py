@@ -12,13 +12,7 @@ from orch_cli.commands.logs import LineWriter
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    print_listing,
-    short_id,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, short_id
 from orch_cli.output.units import format_ago, format_elapsed, format_time
 from orch_model.job_runs import describe_cron, describe_run, describe_schedule, next_run, outcome_word
 from orch_model.services.modes import is_scheduled

@@ -218,7 +218,7 @@ class _Upgrade:
         self._shells: dict[str, RootShell] = {}
 
     async def pending(self) -> list[Node]:
-        """Returns the nodes that need the upgrade, in order. Raises `CliError` if it is not safe to go on."""
+        """Returns the nodes that need the upgrade, in order. Raises `CliError` if it is not safe to continue."""
         nodes, info = await settled_view(self._cluster)
         refusals = decisions.upgrade_refusals(nodes, info, VERSION, skip_down=self._skip_down, force=self._force)
         refuse("cannot upgrade the cluster", refusals)

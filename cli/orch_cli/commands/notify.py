@@ -9,12 +9,7 @@ from typing import Final
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, note
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
 from orch_proto.objects_pb2 import Destination
 

@@ -11,13 +11,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    print_listing,
-    truncated_to,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, truncated_to
 from orch_cli.output.services import replicas_text
 from orch_cli.output.units import format_time
 from orch_model.status.problem import duration

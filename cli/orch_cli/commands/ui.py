@@ -91,8 +91,8 @@ def _show(url: str, code: str, arguments: argparse.Namespace, machine: str) -> N
 def _open_browser(link: str) -> bool:
     """Returns whether there is a browser. It gets the link in a private file, since any user can read arguments."""
     has_display = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
-    is_at_a_mac = sys.platform == "darwin" and "SSH_CONNECTION" not in os.environ
-    if has_display or is_at_a_mac:
+    is_local_mac = sys.platform == "darwin" and "SSH_CONNECTION" not in os.environ
+    if has_display or is_local_mac:
         # Sandboxed browsers can read neither /tmp nor hidden files.
         with (
             suppress(OSError),

@@ -35,7 +35,7 @@ def url_lines(report: orch.RouteReport, stack: str, *, is_playground: bool, is_f
     examples = routes if is_playground and not local else local
     if not examples:
         return
-    example = min(examples, key=lambda each: bool(each.route.redirect))  # rather one that does not redirect
+    example = min(examples, key=lambda each: bool(each.route.redirect))  # prefer one that does not redirect
     host = example.route.host.replace("*", "www")
     options = "--cacert root.crt " if local else ""
     if is_playground and not is_forwarded:

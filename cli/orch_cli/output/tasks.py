@@ -23,7 +23,7 @@ from orch_support.text import format_duration, natural_key
 
 
 class _ListedTask(NamedTuple):
-    """A task, with what depends on the other objects and the options of the list."""
+    """A task, and the values of its row that depend on other objects or on the command's options."""
 
     task: Task
     node: Node | None

@@ -67,7 +67,7 @@ def translate(loaded: LoadedStack) -> KubernetesManifests:
     """Translates a stack as the loader returns it."""
     out = Translation(copy.deepcopy(loaded.spec))
     stack = out.stack
-    services = {item.annotations.name: item for item in out.stack.services}
+    services = {item.annotations.name: item for item in stack.services}
     # Services whose names are already valid choose first, so that they keep them.
     for name in sorted(services, key=lambda name: dns_label(out.key(name)) != out.key(name)):
         out.name("service", name)

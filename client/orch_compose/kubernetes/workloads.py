@@ -29,7 +29,7 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
         is_awaited: whether another service waits for it to complete.
     """
     spec = members[0]
-    mode = members[0].mode.WhichOneof("mode") or "replicated"
+    mode = spec.mode.WhichOneof("mode") or "replicated"
     name = out.name("service", spec.annotations.name)
     annotations = take_annotations(spec.annotations)
     cores = cpu_basis(spec.task)[0]  # before the resources are taken

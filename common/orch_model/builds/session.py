@@ -155,8 +155,7 @@ def _frame_bytes(buffer: bytearray) -> int:
 
 def take_frames(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
     """Removes the complete frames from a buffer, and yields the type and payload of each."""
-    while len(buffer) >= _frame_bytes(buffer):
-        end = _frame_bytes(buffer)
+    while (end := _frame_bytes(buffer)) <= len(buffer):
         yield bytes(buffer[:1]), bytes(buffer[_HEADER_BYTES:end])
         del buffer[:end]
     if len(buffer) > FRAME_BYTES_MAX:

@@ -32,7 +32,7 @@ def set_autoscaled(service: Service, replicas: int, reason: str) -> None:
     """Changes the count of an editable service, and records why. It makes no new version."""
     if replicas != service.spec.mode.replicated.replicas:
         service.spec.mode.replicated.replicas = replicas
-        service.autoscale.changes = service.autoscale.changes + 1
+        service.autoscale.changes += 1
         service.autoscale.reason = reason
 
 

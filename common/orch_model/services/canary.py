@@ -64,7 +64,7 @@ def written_sources(spec: ServiceSpec) -> set[str]:
 def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
     """Returns the number of canaries, and whether they run in addition to the replicas instead of replacing some."""
     spec = service.spec
-    wanted = max(1, service.spec.canary.replicas)
+    wanted = max(1, spec.canary.replicas)
     has_host_port = any(port.mode == types.PUBLISH_MODE_HOST and port.published_port for port in spec.endpoint.ports)
     cannot_overlap = exclusive_volume(spec) or (has_host_port and is_global(service))
     if wanted < replicas or cannot_overlap:

@@ -291,7 +291,7 @@ def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
 def _is_crash_loop(replacement: Task, evidence: Evidence) -> bool:
     """Returns whether a restarted task is no longer worth waiting for. It was created when its predecessor crashed."""
     service = evidence.service
-    trial = evidence.service.trial
+    trial = service.trial
     crashed_ms = replacement.meta.created_at_unix_ms or evidence.now_ms
     is_earlier = crashed_ms <= trial.since_unix_ms
     is_excused = crashed_ms <= trial.excused_until_unix_ms

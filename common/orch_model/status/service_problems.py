@@ -376,7 +376,7 @@ class _Check:
 
     def _check_update(self, caused_by: str) -> Finding | None:
         service = self.service
-        status = self.service.update_status
+        status = service.update_status
         if fails_requests(service):
             return findings.failing_requests(service)
         if status.state in PAUSED:

@@ -23,9 +23,7 @@ from orch_agent.containers.copy_worker import (
 from orch_images.layers.size_limit import LayerLimit
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarStream
-from orch_support.helper_protocol import (
-    HelperError,
-)
+from orch_support.helper_protocol import HelperError
 from unit.images import archives
 
 JOB: dict[str, Any] = {"source_name": "", "contents_only": False, "source_is_directory": False, "keep_owners": True}

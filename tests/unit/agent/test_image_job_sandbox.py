@@ -10,9 +10,7 @@ from pathlib import Path
 import pytest
 
 from orch_agent.image_jobs.messages import BuildSettings, ImageJob, Load
-from orch_support.helper_protocol import (
-    encode,
-)
+from orch_support.helper_protocol import encode
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="creates mount namespaces: needs root")
 

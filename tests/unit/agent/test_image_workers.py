@@ -10,9 +10,7 @@ from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.messages import ImageJob
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls, PullFailed
-from orch_support.helper_protocol import (
-    Message,
-)
+from orch_support.helper_protocol import Message
 from unit.images.archives import entry, tar
 from unit.images.registries import FaultyRegistry, image
 

@@ -21,9 +21,7 @@ from orch_images.layers.merged import MergedTree
 from orch_images.limits import UnpackLimits
 from orch_images.tar.compression import open_decompressed
 from orch_images.tar.reader import TarStream
-from orch_support.helper_protocol import (
-    HelperError,
-)
+from orch_support.helper_protocol import HelperError
 from unit.images.archives import directory_entry, entry, tar
 
 CONTENT = random.Random(1).randbytes(400)

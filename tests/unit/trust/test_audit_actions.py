@@ -65,8 +65,8 @@ def test_requests_are_described_in_words(method: str, request_fields: dict[str, 
 
 def test_every_method_and_node_call_has_a_description() -> None:
     """A new method or kind of call needs words too. A request that is missing or damaged is still described."""
-    for method in (row.name for row in METHODS.values()):
-        assert method_named(method).describe(request_types().get(method, HealthCheckRequest)()).text
+    for method in METHODS.values():
+        assert method.describe(request_types().get(method.name, HealthCheckRequest)()).text
     for kind in METHODS["/orch.v1.Control/CallNodes"].variants.callers:  # type: ignore[union-attr]
         request = control.CallNodesRequest()
         getattr(request.call, kind).SetInParent()

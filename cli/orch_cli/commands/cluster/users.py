@@ -12,12 +12,7 @@ from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import check_destination, write_context
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    print_listing,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_time
 from orch_model.nodes import manager_addresses
 from orch_proto.objects_pb2 import User

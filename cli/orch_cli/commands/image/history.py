@@ -10,13 +10,7 @@ from typing import Any, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    print_listing,
-    truncated_to,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, truncated_to
 from orch_cli.output.units import format_ago, format_size, format_time
 from orch_docker.images import history_documents
 

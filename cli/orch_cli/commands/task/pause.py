@@ -8,13 +8,7 @@ from typing import Final
 
 from orch_cli.connection import apply_to_references, connect
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import (
-    Column,
-    Listing,
-    add_list_options,
-    print_listing,
-    truncated_to,
-)
+from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, truncated_to
 from orch_cli.output.units import format_ago, format_memory
 from orch_proto.node_pb2 import ContainerProcess
 
