@@ -94,7 +94,7 @@ remove_processes() {
   for group in "${groups[@]}"; do find "$group" -depth -type d -delete 2>/dev/null || [ ! -d "$group" ] || fail "cannot remove the cgroup $group"; done
 }
 
-# The signs that orchd looks for too (docs/internals/network.md, "Forwarding"). This script must work without orch's Python.
+# The signs that orchd looks for too (docs/reference/networks.md, "Forwarding"). This script must work without orch's Python.
 is_router() {
   local family=$1 sysctl=$2
   [[ $(nft list chains "$family"; nft list chains inet) == *'nat hook postrouting'* ]] ||

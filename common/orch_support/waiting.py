@@ -1,4 +1,4 @@
-"""Waits that let an idle process sleep. See docs/decisions/0076-idle-cost.md."""
+"""Waits that let an idle process sleep. See "An idle node" in docs/internals/agent.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files that `record.py` writes for each release. docs/reference/compatibility.md lists them."""
+"""The files that `record.py` writes for each release. docs/internals/development.md lists them."""
 
 from __future__ import annotations
 

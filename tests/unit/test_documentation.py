@@ -1,4 +1,4 @@
-"""Checks the references to source code in all Markdown pages.
+"""Checks the references to source code in all Markdown pages, and those to pages in the source code.
 
 A path may omit leading directories (``scheduler/loop.py``) and may name a function or class (``loop.py:step``).
 """
@@ -21,6 +21,11 @@ SOURCE_ROOTS = (
 REFERENCE = re.compile(r"(?<![^\s`(\[])(\w[\w./-]*[\w/])(?:::?([A-Za-z_][\w.]*\w))?(?=[.,:;]?(?:[\s`)\]]|$))")
 #: Placeholders and runtime paths that look like paths in the repository.
 EXTERNAL = frozenset({"manager/audit/", "manager/events/", "tests/bench/NAME.py"})
+#: A page of the documentation, optionally after the title of one of its sections.
+PAGE = re.compile(r'(?:"([^"\n]+)" in )?(docs/[\w/-]+\.md|docs/decisions/\d+)')
+DECISION = re.compile(r"[Dd]ecision (\d+)")
+#: These files make up the names of pages.
+WITH_INVENTED_PAGES = frozenset({ROOT / "tests/oracles/build_context.py", Path(__file__).resolve()})
 
 
 @cache
@@ -77,6 +82,50 @@ def test_source_references_exist() -> None:
 def test_stale_references_are_detected(reference: str) -> None:
     """A missing file, directory or function is reported, and a valid reference is not."""
     assert stale_references(f"See `{reference}` and `orch_cli/main.py:main`.") == [reference]
+
+
+def missing_documents(text: str) -> list[str]:
+    missing = []
+    for reference in PAGE.finditer(text):
+        section, path = reference.groups()
+        page = ROOT / path
+        if not page.is_file():
+            missing.append(path)
+        elif section and f"# {section}\n" not in page.read_text("utf-8"):
+            missing.append(reference[0])
+    for reference in DECISION.finditer(text):
+        number = int(reference[1])
+        if not any(ROOT.glob(f"docs/decisions/{number:04}-*.md")):
+            missing.append(reference[0])
+    return missing
+
+
+@pytest.mark.promise
+def test_named_documents_exist() -> None:
+    """Every page, section and decision that a source file or a page names exists."""
+    suffixes = (".py", ".proto", ".sh", ".js", ".toml", ".yml", ".nft", ".service", ".txt", ".md")
+    files = {path for name, paths in paths_by_suffix().items() if name.endswith(suffixes) for path in paths}
+    assert ROOT / "manager/orch_raft/core/election.py" in files
+    missing = [
+        f"{file.relative_to(ROOT)}: {reference}"
+        for file in sorted(files - WITH_INVENTED_PAGES)
+        for reference in missing_documents(file.read_text("utf-8", errors="replace"))
+    ]
+    assert not missing, "\n".join(missing)
+
+
+@pytest.mark.parametrize("reference", ["docs/missing.md", '"Missing" in docs/README.md', "decision 72"])
+def test_missing_documents_are_detected(reference: str) -> None:
+    """A missing page, section or decision is reported, and one that exists is not."""
+    assert missing_documents(f'See {reference}, "Guides" in docs/README.md and decision 1.') == [reference]
+
+
+def test_every_decision_is_listed_and_states_its_problem() -> None:
+    """Each decision record is in the index and has a Context section."""
+    index = (ROOT / "docs/decisions/README.md").read_text("utf-8")
+    for record in ROOT.glob("docs/decisions/0*.md"):
+        assert f"({record.name})" in index
+        assert "## Context\n" in record.read_text("utf-8"), record.name
 
 
 def test_nothing_installs_orch_from_an_index() -> None:

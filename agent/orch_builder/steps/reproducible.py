@@ -1,6 +1,6 @@
 """Reproducible builds with SOURCE_DATE_EPOCH: later timestamps are clamped to its value.
 
-Sources: the SOURCE_DATE_EPOCH specification at reproducible-builds.org; BuildKit's docs/build-repro.md.
+Sources: the SOURCE_DATE_EPOCH specification at reproducible-builds.org; BuildKit's build-repro.md.
 """
 
 import os

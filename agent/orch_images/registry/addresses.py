@@ -1,4 +1,4 @@
-"""Recognises the addresses that only this node can reach. See docs/decisions/0045."""
+"""Recognises the addresses that only this node can reach. See decision 45."""
 
 import ipaddress
 import socket

@@ -2,7 +2,7 @@
 
 Users choose the registry, and the registry chooses further URLs. An address that only this node can reach is therefore
 used only for the registry's own origin, and only after the server there has shown that it is a registry. The transport
-resolves names itself and connects to the address that it has checked. See docs/decisions/0045.
+resolves names itself and connects to the address that it has checked. See decision 45.
 """
 
 import base64

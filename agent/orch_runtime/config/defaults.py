@@ -6,7 +6,7 @@ from orch_kernel.user_namespace import highest_group
 from orch_runtime.config.mounts import SHM_PATH, Mount
 
 # Docker's default set. MKNOD is mitigated by device rules, and NET_RAW by each network's router
-# (docs/internals/runtime.md).
+# (docs/reference/containers.md).
 DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",

@@ -1,4 +1,4 @@
-"""The cgroups that hold all containers of a quota. See docs/decisions/0045.
+"""The cgroups that hold all containers of a quota. See decision 45.
 
 A group is named by its path below the runtime's cgroup parent, such as `q-shop/q-shop-eu`. It is created on first use
 and stays for as long as its quota does: the pages of a tmpfs outlive their writers and remain charged to it.

@@ -302,7 +302,7 @@ SERVICE: Final[Table] = {
     "stop_grace_period": supported(note="default 10s"),
     "stop_signal": supported(),
     "storage_opt": supported(
-        Shape.PAIRS, "`size` [limits the writable layer](../internals/runtime.md#disk-limits); others: a warning"
+        Shape.PAIRS, "`size` [limits the writable layer](containers.md#disk-limits); others: a warning"
     ),
     "sysctls": supported(LABELS, "namespaced sysctls only: net.*, kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.*"),
     "tmpfs": supported(STRING_OR_LIST, "with size, mode, uid, gid, noexec, …"),

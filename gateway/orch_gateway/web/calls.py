@@ -1,4 +1,4 @@
-"""Carries the calls of one page over its WebSocket. docs/reference/web.md describes the messages."""
+"""Carries the calls of one page over its WebSocket. docs/internals/web.md describes the messages."""
 
 from __future__ import annotations
 

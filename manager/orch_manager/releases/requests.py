@@ -1,7 +1,7 @@
 """Judges a candidate by its answers to requests, and promotes a canary that has done well.
 
 The counts stay in the leader's memory. Only a baseline and a failure are stored. The failure action then follows.
-"Requests are evidence" in docs/reference/routes.md has the rules.
+"Requests are evidence" in docs/reference/services.md has the rules.
 """
 
 from __future__ import annotations
