@@ -14,7 +14,7 @@ from orch._connection.connection import Connection, closing_call
 from orch._connection.notices import Notice
 from orch._connection.reconnect import Outage
 from orch_proto.control_pb2 import WATCH_ACTION_REMOVED, WATCH_ACTION_SNAPSHOT_END, WatchEvent, WatchRequest
-from orch_rpc.errors import OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable, rpc_errors
+from orch_rpc.errors import Cancelled, OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable, rpc_errors
 from orch_support.cancellation import CancellationGuard
 
 _TEMPORARY_ERRORS: Final = (Unavailable, OutcomeUnknown, OutOfDate, ResourceExhausted)
@@ -119,6 +119,11 @@ class WatchedCopy:
         try:
             with CancellationGuard(), rpc_errors(self._action):
                 await self._forward_events()
+        except asyncio.CancelledError:
+            if self._reader is None or self._reader.cancelling():
+                raise
+            # gRPC raises this too when the channel is closed.
+            await self._received.put(Cancelled(f"cannot {self._action}", "the client has been closed"))
         except Exception as error:  # `_receive` raises it
             await self._received.put(error)
         else:

@@ -130,9 +130,11 @@ class Container:
         is_reload = not self._copy.is_live
         changes = await self._copy.next_changes()
         unfinished = {task.id for task in self._tasks.values() if not has_ended(task)}
+        awaited_only_removal = self.service.spec.task.standalone.auto_remove and has_ended(self.task)
         self._apply(changes)
         # With --rm, a run can end and vanish during an outage. It must not look as if it had never started.
-        if is_reload and (self.is_removed or unfinished - self._tasks.keys()):
+        has_lost_run = unfinished - self._tasks.keys() or (self.is_removed and not awaited_only_removal)
+        if is_reload and has_lost_run:
             why = "it ended while no manager answered, so its exit code is unknown"
             raise Unavailable("cannot watch the container", why, "check its state with `orch ps -a`")
 

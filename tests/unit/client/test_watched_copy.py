@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from orch import ClusterHandle, Unavailable
+from orch import Cancelled, ClusterHandle, Unavailable
 from orch._connection import reconnect
 from orch._containers.container import watch_container
 from orch._convergence.removal import wait_until_gone
@@ -40,7 +40,7 @@ def connection(*streams: list[Any]) -> Any:
 
     async def watch(_request: object) -> AsyncIterator[control.WatchEvent]:
         for step in next(remaining, [LOST]):
-            if isinstance(step, Exception):
+            if isinstance(step, BaseException):
                 raise step
             if isinstance(step, float):
                 await asyncio.sleep(step)
@@ -97,3 +97,29 @@ def test_a_container_reports_its_true_exit_code_after_an_outage_or_none() -> Non
     assert run(exit_code(WEB, task(types.TASK_STATE_FAILED, exit_code=3))) == 3
     with pytest.raises(Unavailable, match="exit code is unknown"):
         run(exit_code())
+
+
+def test_an_exit_code_from_before_an_outage_is_kept() -> None:
+    """If only the removal of a `--rm` container is missed, its exit code is still known."""
+    web = Object(service=WEB.service)
+    web.service.spec.task.standalone.auto_remove = True
+
+    async def exit_code() -> int:
+        before = [snapshot(web, task(types.TASK_STATE_FAILED, exit_code=3)), END, LOST]
+        async with watch_container(connection(before, [END]), "web") as container:
+            return await container.wait("removed")
+
+    assert run(exit_code()) == 3
+
+
+def test_a_closed_channel_ends_the_wait() -> None:
+    """The reader gets a cancellation from gRPC then, which must not leave the copy's user waiting for ever."""
+    cluster = ClusterHandle(connection([END, asyncio.CancelledError()]))
+
+    async def scenario() -> None:
+        async with cluster.watched_copy("service") as copy, asyncio.timeout(5):
+            await copy.load()
+            await copy.next_changes()
+
+    with pytest.raises(Cancelled):
+        run(scenario())
