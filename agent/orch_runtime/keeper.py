@@ -110,7 +110,7 @@ class Keeper:
         self._stop_managed_processes()
 
     def _start_due_processes(self) -> float:
-        """Starts the processes whose backoff has ended. Returns how many seconds the loop may sleep, or -1 for any."""
+        """Starts the processes whose backoff has ended. Returns the loop's timeout in seconds, or -1 for none."""
         now = time.monotonic()
         waits_s = [FULL_RETRY_S] if self.is_full else []
         for managed in self.managed_processes:

@@ -15,10 +15,7 @@ from typing import Any
 
 from msgspec import Struct, convert, field
 
-from orch_runtime.names import (
-    EVENT_EXIT,
-    EVENT_OOM,
-)
+from orch_runtime.names import EVENT_EXIT, EVENT_OOM
 
 
 class ContainerState(Struct, frozen=True):

@@ -7,9 +7,7 @@ from pathlib import Path
 from orch_builder.callbacks.messages import Answer, BuildRefused, Callback, FindLogin, ImageEvent
 from orch_images.registry.credentials import Login
 from orch_kernel.private_root import outside
-from orch_support.helper_protocol import (
-    AgentChannel,
-)
+from orch_support.helper_protocol import AgentChannel
 
 _WAIT_S = 15.0
 

@@ -23,10 +23,7 @@ from orch_rpc.audit import LOCAL_BUILD, record_refusal
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial, from_status
 from orch_support import loggers
-from orch_support.helper_protocol import (
-    decode,
-    encode,
-)
+from orch_support.helper_protocol import decode, encode
 
 log = loggers.get("build")
 SOCKET_NAME = "build-calls.sock"

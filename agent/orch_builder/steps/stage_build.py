@@ -66,7 +66,7 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
             raise
     outcomes = [future.exception() for future in futures.values()]
     errors = [error for error in outcomes if error]
-    # The user needs the failure that stopped the other stages, not theirs.
+    # One failure stops the other stages, whose errors would only hide it.
     causes = [error for error in errors if not isinstance(error, StageStopped)]
     if errors:
         raise causes[0] if causes else errors[0]

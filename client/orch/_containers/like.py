@@ -40,7 +40,7 @@ def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
 
 
 def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
-    """Merges the overrides into a service's container. `MergeFrom` appends to lists, so replaced items go first."""
+    """Merges overrides into a service's container. `MergeFrom` appends, so replaced items are removed first."""
     container, given = copy.deepcopy(model), copy.deepcopy(overrides)
     for name in ("tty", "open_stdin", "healthcheck", "post_start", "pre_stop", "pull_policy"):
         container.ClearField(name)

@@ -433,7 +433,7 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
         failed = _newest_failure(ended, None)
         reason = service.update_status.message or "the update did not succeed"
         is_paused = _BY_UPDATE[service.update_status.state] is ServiceConvergence.PAUSED
-        # A pause is caused by a task of the current spec, and a rollback by one of the spec that it has replaced.
+        # After a pause, the task at fault has the current spec. After a rollback, it has the abandoned one.
         if failed and failed.status.error and is_current(failed, service) == is_paused:
             reason += f" ({short_name(failed)} failed: {failed.status.error})"
         return reason, failed.id if failed else ""

@@ -59,7 +59,7 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
         held = dict(_held_up(services, found))
         if not held:
             break
-        own |= held  # These may hold up their dependants, and those their own pods.
+        own |= held  # These may block their dependants, which may then hold up other pods.
     # The canaries are those of the pod, which one command promotes.
     sharers = {each.spec.annotations.name for each in services if each.rolls_with_pod}
     return [replace(each, canaries=None) if each.name in sharers else each for each in found.values()]

@@ -128,6 +128,12 @@ def test_host_network_sysctl_is_refused() -> None:
         _compile(config)
 
 
+def test_a_negative_rlimit_means_unlimited() -> None:
+    """The plan has the limit's number, and -1 for unlimited."""
+    plan = _compile(replace(_config(), rlimits={"nofile": (99, -5)}))
+    assert plan["process"]["rlimits"] == [[7, 99, -1]]
+
+
 def test_netns_path() -> None:
     """A network namespace given by path is joined."""
     plan = _compile(_config(), netns_path="/run/netns/x")

@@ -107,7 +107,7 @@ def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool
     privilege = bind_privilege(path, read_only=read_only)
     if first_denied(denied, [privilege]):
         raise BindRefused(f"{privilege}; {HOW_TO_LIFT}")
-    # The operator may have made /data a link to a home directory. No container can have resolved that.
+    # The operator may have made /data a link to a home directory. No container can have done that.
     is_operators_link = not owner and path == _with_real_top(source)
     link_adds_root = amounts_to_root(privilege) and not amounts_to_root(BIND + source)
     if link_adds_root and not is_operators_link:

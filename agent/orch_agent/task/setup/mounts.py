@@ -205,7 +205,7 @@ def _volume(
             labels=labels,
             image_layers=lower_dirs,
             image_path=target,
-            nocopy=mount.volume.no_copy or point is not None,  # `mount_volumes` has dealt with that one
+            nocopy=mount.volume.no_copy or point is not None,  # `mount_volumes` fills a volume with a mount point
             durable=is_kept,
         )
     except VolumeError as error:

@@ -45,9 +45,9 @@ async def list_tasks(request: ApiRequest, state: MirroredState) -> str:
     items: list[str] = []
     for service_id in service_ids:
         if service := state.services.get(service_id):  # The newer state may lack it.
-            items += (
-                text for task, text in listed(state, service, filters) if not node_ids or task.node_id in node_ids
-            )
+            for task, text in listed(state, service, filters):
+                if not node_ids or task.node_id in node_ids:
+                    items.append(text)
     return f"[{','.join(items)}]"
 
 
