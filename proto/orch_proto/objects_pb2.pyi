@@ -972,6 +972,7 @@ class NodeStatus(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
+    REPORTED_HOSTNAME_FIELD_NUMBER: _builtins.int
     state: Global___NodeState.ValueType
     message: _builtins.str
     address: _builtins.str
@@ -979,6 +980,8 @@ class NodeStatus(_message.Message):
     since_unix_ms: _builtins.int
     restored: _builtins.bool
     """The status comes from a backup: the node has not connected since the restore, and its host may be gone."""
+    reported_hostname: _builtins.str
+    """The valid host name that the node reports instead of its registered one, while `message` is the notice of that."""
     def __init__(
         self,
         *,
@@ -987,10 +990,11 @@ class NodeStatus(_message.Message):
         address: _builtins.str = ...,
         since_unix_ms: _builtins.int = ...,
         restored: _builtins.bool = ...,
+        reported_hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "message", b"message", "restored", b"restored", "since_unix_ms", b"since_unix_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "message", b"message", "reported_hostname", b"reported_hostname", "restored", b"restored", "since_unix_ms", b"since_unix_ms", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

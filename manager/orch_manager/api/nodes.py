@@ -11,7 +11,7 @@ from orch_manager.ca.roots import rotate_tokens
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.state import task_states
-from orch_manager.state.node_names import check_node_name, rename_notice
+from orch_manager.state.node_names import check_node_name, set_node_message
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.converter import check_manager_version
@@ -47,8 +47,8 @@ class NodeRules:
         name = spec.annotations.name = spec.annotations.name or node.spec.annotations.name
         if name != node.spec.annotations.name:
             check_node_name(reader, node.id, name, what)
-            if node.status.message == rename_notice(node, name):
-                node.status.message = ""
+            if node.status.reported_hostname == name:
+                set_node_message(node, "")
             node.description.hostname = name
         if not spec.desired_role:
             spec.desired_role = node.spec.desired_role or node.role
@@ -113,7 +113,7 @@ def keep_for_rejoin(transaction: Transaction, node: Node, what: str) -> None:
         transaction.update(cluster)
         edited = transaction.edit(Node, node.id)
         edited.awaits_rejoin = True
-        edited.status.message = "removed; its place is kept until its host joins again"
+        set_node_message(edited, "removed; its place is kept until its host joins again")
         transaction.update(edited)
 
 

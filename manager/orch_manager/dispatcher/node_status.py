@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from orch_manager.dispatcher.data_paths import conflict_reason, drop_taken_key
 from orch_manager.dispatcher.descriptions import accepted_description
-from orch_manager.state.node_names import check_node_name, rename_notice
+from orch_manager.state.node_names import check_node_name, rename_notice, set_node_message
+from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
     Node,
@@ -30,7 +32,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
         if reason != node.status.message:  # the node keeps trying, and one audit record is enough
             _record_refusal(node, "connect {}", Denial.ADDRESS)
         node.status.state = NodeState.NODE_STATE_DOWN
-        node.status.message = reason
+        set_node_message(node, reason)
         if node.SerializeToString(deterministic=True) != before:
             transaction.update(node)
         return reason
@@ -53,7 +55,11 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
             _record_refusal(node, "connect {}", Denial.ADDRESS)
         else:
             _record_refusal(node, "rename {}", Denial.HOST_NAME)
-    node.status.message = notice
+    is_about_name = notice and not key_notice
+    if is_about_name and is_converted(cluster_of(transaction)):  # a manager of 0.1.0 stops at an unknown field
+        set_node_message(node, notice, reported_hostname=reported)
+    else:
+        set_node_message(node, notice)
     if node.SerializeToString(deterministic=True) != before:
         transaction.update(node)
     return ""
@@ -64,7 +70,7 @@ def write_down(transaction: Transaction, node_id: str, why: str, stop_reason: No
     node = transaction.edit(Node, node_id)
     node.status.state = NODE_STATE_DOWN
     node.description.stop_reason = stop_reason or node.description.stop_reason
-    node.status.message = why
+    set_node_message(node, why)
     node.status.since_unix_ms = transaction.now_unix_ms
     transaction.update(node)
 

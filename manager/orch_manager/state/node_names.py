@@ -59,3 +59,9 @@ def rename_notice(node: Node, reported: str) -> str:
     if not _HOST_NAME.fullmatch(reported):
         return "it reports an invalid host name, which is ignored"
     return f"it reports the host name {reported}; only an administrator can rename it: orch node update --hostname"
+
+
+def set_node_message(node: Node, message: str, *, reported_hostname: str = "") -> None:
+    """Sets the status message of an editable node. A `rename_notice` comes with the name that it is about."""
+    node.status.message = message
+    node.status.reported_hostname = reported_hostname if _HOST_NAME.fullmatch(reported_hostname) else ""

@@ -9,12 +9,14 @@ Only the grants of 0.1.0 may be too much for that. This version never reads them
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from orch_manager.releases.dependencies import UNCHECKED
 from orch_manager.releases.slots import note_lost, takes_volumes
 from orch_manager.state.logins import unconverted_logins
+from orch_manager.state.node_names import set_node_message
 from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
 from orch_manager.store.old_services import OLD_FIELDS, may_have_only_waited
 from orch_manager.store.tables import cluster_of
@@ -24,7 +26,7 @@ from orch_manager.upgrade.teams import convert_prefixes
 from orch_model.compatibility import SCHEMA_VERSION, schema_of
 from orch_model.services.modes import is_scheduled, slot_of
 from orch_model.services.revisions import is_waiting
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUPERSEDED, Cluster, Secret, Service, Task, VolumeCopy
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUPERSEDED, Cluster, Node, Secret, Service, Task, VolumeCopy
 
 Conversion = Callable[[Transaction], None]
 
@@ -58,6 +60,18 @@ def _note_who_paused(transaction: Transaction) -> None:
             transaction.update(edited)
 
 
+def _note_reported_hostnames(transaction: Transaction) -> None:
+    """0.1.0 had the name that a node reports only in its message."""
+    for node in transaction.all(Node):
+        if found := re.match(r"it reports the host name ([^;]+);", node.status.message):
+            edited = transaction.edit(Node, node.id)
+            if found[1] == node.description.hostname:  # it was renamed during the upgrade
+                set_node_message(edited, "")
+            else:
+                set_node_message(edited, node.status.message, reported_hostname=found[1])
+            transaction.update(edited)
+
+
 def _drop_old_service_fields(transaction: Transaction) -> None:
     """Ends what `store.old_services` does. The store allows this only after the change of the schema version."""
     for service in transaction.all(Service):
@@ -88,7 +102,7 @@ def _note_lost_slots(service: Service, tasks: Sequence[Task]) -> None:
 
 #: For each schema version, the conversions that lead to it from the version before, in order.
 CONVERSIONS: Final[Mapping[int, Sequence[Conversion]]] = {
-    2: (convert_logins, _keep_superseded_copies, convert_prefixes, _note_who_paused),
+    2: (convert_logins, _keep_superseded_copies, convert_prefixes, _note_who_paused, _note_reported_hostnames),
 }
 
 

@@ -79,16 +79,17 @@ def test_host_names_are_unique_and_only_an_administrator_changes_them(tmp_path: 
             assert "it reports" in node.status.message
         await until(lambda: "only an administrator" in manager.log.read_text())
 
-        async def rename(name: str) -> None:
+        async def rename(name: str) -> control.UpdateResponse:
             node.spec.annotations.name = name
             request = control.UpdateRequest(kind=OBJECT_KIND_NODE, id=node.id, spec=control.Spec(node=node.spec))
             request.version_index = node.meta.version_index
             async with manager.as_local() as (_, api):
-                await api.Update(request)
+                return await api.Update(request)
 
         with pytest.raises(PermissionDenied, match="belongs to node"):
             await rename("Vault")
-        await rename("unused")
+        node = await attach_as(manager, thief, "unused")
+        assert not (await rename("unused")).object.node.status.message
         node = await attach_as(manager, thief, "unused")
         assert (node.description.hostname, node.status.message) == ("unused", "")
 
