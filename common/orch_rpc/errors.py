@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import grpc
 from grpc import StatusCode
@@ -30,6 +30,9 @@ from grpc import StatusCode
 from orch_rpc.tls_failures import explain_connection
 from orch_support.cancellation import CancellationGuard
 from orch_support.errors import ExplainedError
+
+#: The trailer with which an orch server marks its own errors.
+ORCH_ERROR_KEY: Final = "orch-error"
 
 
 class Denial(StrEnum):
@@ -191,12 +194,16 @@ def _from_parts(kind: type[OrchError], details: str) -> OrchError:
     return kind(what, why, advice)
 
 
-def is_from_orch(details: str) -> bool:
-    """Returns whether the details of a status have the lines of `OrchError.to_details`.
-
-    Nothing else tells an orch server's UNAVAILABLE from the one that gRPC reports for a broken connection.
-    """
+def _has_parts(details: str) -> bool:
     return "\n" in details
+
+
+def is_from_orch(error: grpc.aio.AioRpcError) -> bool:
+    """Returns whether an orch server sent a status. gRPC itself uses the same codes, as for a broken connection."""
+    trailers: Any = error.trailing_metadata() or ()
+    if any(key == ORCH_ERROR_KEY for key, _ in trailers):
+        return True
+    return _has_parts(error.details() or "")  # a server of 0.1.0 sends no trailer, so only its encoding tells
 
 
 def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError:
@@ -208,7 +215,7 @@ def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError
         doing: the attempted action, such as "list the services". Used if the details do not come from orch.
     """
     kind = _BY_NAME.get(code.name, Internal)
-    if is_from_orch(details) or not doing:
+    if _has_parts(details) or not doing:
         return _from_parts(kind, details or code.name.lower().replace("_", " "))
     if kind is Unavailable:
         explanation = explain_connection(details)

@@ -22,7 +22,7 @@ from orch_rpc.addresses import Address
 from orch_rpc.authentication import peer_of
 from orch_rpc.callers import CallerKind
 from orch_rpc.channels import COMMON_OPTIONS
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError, Unimplemented
+from orch_rpc.errors import ORCH_ERROR_KEY, AlreadyExists, FailedPrecondition, Internal, OrchError, Unimplemented
 from orch_rpc.methods import METHODS
 from orch_support import loggers
 
@@ -69,7 +69,9 @@ class _ErrorMapper:
                 f"{type(error).__name__}: {error}",
                 "this is a bug in orch; see the server's log for details",
             )
-        await context.abort(grpc.StatusCode[error.code.name], error.to_details())
+        earlier: Any = context.trailing_metadata() or ()
+        trailers = (*earlier, (ORCH_ERROR_KEY, "1"))
+        await context.abort(grpc.StatusCode[error.code.name], error.to_details(), trailers)
 
     async def single(
         self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]

@@ -126,7 +126,7 @@ class _Watchdog:
         except grpc.aio.AioRpcError as error:
             details = error.details() or ""
             # A manager's own errors and TLS failures are explained better elsewhere.
-            if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(details) or explain_connection(details):
+            if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(error) or explain_connection(details):
                 raise
             if never_connected(details):
                 why = details.rpartition(": ")[2]
@@ -354,7 +354,7 @@ class WriteReportingChannel:
                 response = await call
             except grpc.aio.AioRpcError as error:
                 details = error.details() or ""
-                was_interrupted = _is_unavailable(error) and not is_from_orch(details) and not never_connected(details)
+                was_interrupted = _is_unavailable(error) and not is_from_orch(error) and not never_connected(details)
                 if not was_interrupted:
                     raise
                 raise outcome_unknown(

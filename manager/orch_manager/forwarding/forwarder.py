@@ -194,7 +194,7 @@ class Forwarder:
         trailing: Any = error.trailing_metadata() or ()
         if any(key == NOT_LEADER_KEY for key, _ in trailing):
             raise _RetryableError(_NOT_LEADING) from error
-        if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(details):
+        if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(error):
             # The error came from the leader. Pass it on unchanged.
             raise from_status(error.code(), details) from error
         self._channels.drop(parse_address(address))

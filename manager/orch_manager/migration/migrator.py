@@ -16,7 +16,7 @@ from orch_etcd import provisioning
 from orch_manager.engines import datastore_access, new_raft_id
 from orch_manager.errors import translate_errors
 from orch_manager.members.roles import should_be_manager
-from orch_manager.migration.participant import NO_ANSWER, POLL_S, Participant
+from orch_manager.migration.participant import POLL_S, NoAnswer, Participant
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_proto import control_pb2 as control
@@ -166,7 +166,7 @@ class Migrator:
                 answers.append(await self._participant.call(member, step, _STEP_TIMEOUT_S))
             except OrchError as error:
                 advice = "all managers must be running and unlocked; remove a lost one with orch node rm --force"
-                failure = ("not reachable", advice) if error.what == NO_ANSWER else (error.why, error.advice)
+                failure = ("not reachable", advice) if isinstance(error, NoAnswer) else (error.why, error.advice)
                 failures[failure].append(self._name(member.node_id))
                 _log.debug("migration.step_failed", node=member.node_id, reason=error)
 

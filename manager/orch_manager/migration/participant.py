@@ -30,7 +30,7 @@ from orch_proto.raft_pb2 import MigrationPlan, MigrationStatus, MigrationStep, M
 from orch_proto.raft_pb2_grpc import MigrationServicer, MigrationStub
 from orch_raft.membership_encoding import membership_from_proto
 from orch_raft.storage import bootstrap_cluster
-from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, rpc_errors
+from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, is_from_orch, rpc_errors
 from orch_support import loggers
 from orch_support.waiting import wait_for_event
 
@@ -39,8 +39,10 @@ _log = loggers.get("migration")
 POLL_S: Final = 0.1
 _ERASE_RETRY_S: Final = 5.0
 _WHAT: Final = "cannot take part in the migration"
-#: The first part of the error when a manager does not answer.
-NO_ANSWER: Final = "cannot reach it"
+
+
+class NoAnswer(Unavailable):
+    """A manager could not be reached, as opposed to having refused a step."""
 
 
 class Participant(MigrationServicer):
@@ -104,8 +106,13 @@ class Participant(MigrationServicer):
         if self._dial is None or (own is not None and own.node_id == member.node_id):
             return await self.Step(step, None)
         async with self._dial(member.address) as channel:  # A shared channel might be waiting to reconnect.
-            with rpc_errors(NO_ANSWER.removeprefix("cannot ")):
-                return await MigrationStub(channel).Step(step, timeout=timeout_s)
+            with rpc_errors("reach it"):
+                try:
+                    return await MigrationStub(channel).Step(step, timeout=timeout_s)
+                except grpc.aio.AioRpcError as error:
+                    if is_from_orch(error):
+                        raise
+                    raise NoAnswer("cannot reach it", error.details() or error.code().name) from error
 
     async def Step(self, request: MigrationStep, context: Any) -> MigrationStatus:  # noqa: N802  # gRPC method name
         """Runs a step on this manager."""
