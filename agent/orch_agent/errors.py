@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from orch_proto import types_pb2 as types
+from orch_support.errors import AdvisedError
 
 
 class AgentError(Exception):
@@ -46,19 +47,19 @@ class TaskFailure(AgentError):
         self.exit_code = exit_code
 
 
-class RelayFailed(AgentError):
+class RelayFailed(AgentError, AdvisedError):
     """Raised when a relayed call fails. ``code`` is the name of a gRPC status code."""
 
-    def __init__(self, code: str, message: str) -> None:
-        super().__init__(message)
+    def __init__(self, code: str, message: str, advice: str = "") -> None:
+        super().__init__(message, advice)
         self.code = code
 
 
 class HelperDied(RelayFailed):
     """Raised when a helper process exits before its last message, or sends an invalid one."""
 
-    def __init__(self, message: str, *, was_killed: bool = False) -> None:
-        super().__init__("INTERNAL", message)
+    def __init__(self, message: str, advice: str = "", *, was_killed: bool = False) -> None:
+        super().__init__("INTERNAL", message, advice)
         #: Whether it got SIGKILL, which the kernel sends when the helper's cgroup runs out of memory.
         self.was_killed = was_killed
 

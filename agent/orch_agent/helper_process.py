@@ -49,11 +49,11 @@ class HelperChannel:
             raise HelperDied(f"{self._name} sent an invalid message: {error}") from error
         if isinstance(message, Failure):
             # The text can quote a file name that is not UTF-8, which protobuf would refuse.
-            raise RelayFailed(message.kind, message.message.encode(errors="replace").decode())
+            raise RelayFailed(message.kind, message.message.encode(errors="replace").decode(), message.advice)
         return message
 
     async def _death(self) -> HelperDied:
-        return HelperDied(f"{self._name} exited without a result; see the node's log")
+        return HelperDied(f"{self._name} exited without a result", "see the node's log")
 
 
 class HelperProcess(HelperChannel):

@@ -15,8 +15,10 @@
 Each message says what failed, why, and what to do.
 """
 
+from orch_support.errors import AdvisedError
 
-class ImageError(Exception):
+
+class ImageError(AdvisedError):
     """The base class of image errors."""
 
 

@@ -1,4 +1,4 @@
-"""The base class of the errors that are shown to users."""
+"""The base classes of the errors that are shown to users."""
 
 
 class ExplainedError(Exception):
@@ -20,3 +20,17 @@ class ExplainedError(Exception):
     def __reduce__(self) -> tuple[object, ...]:
         # By default, pickle would pass the message to the constructor, whose parameters differ between subclasses.
         return type(self).__new__, (type(self), *self.args), vars(self)
+
+
+class AdvisedError(Exception):
+    """A reason with advice, raised by code that does not know what the user has asked for.
+
+    Args:
+        reason: what is wrong, such as "volume data is not empty".
+        advice: what to do next, if anything can be done.
+    """
+
+    def __init__(self, reason: str = "", advice: str = "") -> None:
+        self.reason = reason
+        self.advice = advice
+        super().__init__(f"{reason}; {advice}" if advice else reason)

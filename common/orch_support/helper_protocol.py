@@ -22,6 +22,8 @@ from typing import Any, Literal, Self
 
 import msgspec
 
+from orch_support.errors import AdvisedError
+
 #: The longest message that the agent accepts from a helper.
 MESSAGE_BYTES_MAX = 1 << 20
 #: An error can quote a user's input. JSON needs up to 12 bytes for a character, and the result must fit in a message.
@@ -44,13 +46,14 @@ class Failure(Message, frozen=True):
 
     kind: FailureKind
     message: str
+    advice: str = ""
 
 
-class HelperError(Exception):
+class HelperError(AdvisedError):
     """Raised in a helper to end its work with a `Failure`."""
 
-    def __init__(self, kind: FailureKind, message: str) -> None:
-        super().__init__(message)
+    def __init__(self, kind: FailureKind, message: str, advice: str = "") -> None:
+        super().__init__(message, advice)
         self.kind = kind
 
 
@@ -117,4 +120,4 @@ def serve(agent: AgentChannel, request_type: Any, work: Callable[[Any, AgentChan
         why = f"this node's helper does not support the request: {error}; restart orchd if orch has been upgraded"
         agent.send(Failure("FAILED_PRECONDITION", why))
     except HelperError as error:
-        agent.send(Failure(error.kind, str(error)[:ERROR_CHARACTERS_MAX]))
+        agent.send(Failure(error.kind, error.reason[:ERROR_CHARACTERS_MAX], error.advice))

@@ -8,8 +8,10 @@
 
 from pathlib import Path
 
+from orch_support.errors import AdvisedError
 
-class ConsensusError(Exception):
+
+class ConsensusError(AdvisedError):
     """The base class of this package's errors."""
 
 
@@ -25,8 +27,8 @@ class NotLeader(ProposalError):
         self.leader_id = leader_id
         where = f"the leader is member {leader_id:x}" if leader_id is not None else "no leader is known"
         super().__init__(
-            f"cannot write through member {member_id:x}: it is not the leader ({where}); "
-            f"send the request to the leader, or try again once one is elected"
+            f"cannot write through member {member_id:x}: it is not the leader ({where})",
+            "send the request to the leader, or try again once one is elected",
         )
 
 
@@ -37,7 +39,8 @@ class ProposalTooLarge(ProposalError):
         self.size_bytes = size_bytes
         self.limit_bytes = limit_bytes
         super().__init__(
-            f"cannot propose {size_bytes} bytes: the limit is {limit_bytes} bytes; split the change into smaller ones"
+            f"cannot propose {size_bytes} bytes: the limit is {limit_bytes} bytes",
+            "split the change into smaller ones",
         )
 
 
@@ -46,8 +49,8 @@ class ProposalQueueFull(ProposalError):
 
     def __init__(self, waiting: int) -> None:
         super().__init__(
-            f"cannot accept another proposal: {waiting} are already waiting for the disk; try again later, or "
-            "batch your changes"
+            f"cannot accept another proposal: {waiting} are already waiting for the disk",
+            "try again later, or batch your changes",
         )
 
 
@@ -55,14 +58,14 @@ class ProposalOutcomeUnknown(ProposalError):
     """A proposal may or may not have been committed."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"the outcome of the write is unknown: {reason}; it may still take effect")
+        super().__init__(f"the outcome of the write is unknown: {reason}", "it may still take effect")
 
 
 class EngineStopped(ProposalError):
     """The engine was not started, was stopped, or has failed."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"consensus is not running: {reason}; restart the manager")
+        super().__init__(f"consensus is not running: {reason}", "restart the manager")
 
 
 class ReadUnconfirmed(ProposalError):
@@ -72,19 +75,12 @@ class ReadUnconfirmed(ProposalError):
         self.leader_id = leader_id
         reason = "no leader is known" if leader_id is None else f"the leader (member {leader_id:x}) did not confirm it"
         super().__init__(
-            f"cannot guarantee an up-to-date read: {reason}; try again, or use --stale to accept stale data"
+            f"cannot guarantee an up-to-date read: {reason}", "try again, or use --stale to accept stale data"
         )
 
 
 class DatastoreError(ProposalError):
     """An external datastore cannot be used until its cause is gone. It is never a reason to stop the manager."""
-
-    def __init__(self, reason: str, advice: str) -> None:
-        super().__init__(f"{reason}; {advice}")
-        #: The cause.
-        self.reason = reason
-        #: What an operator can do about it.
-        self.advice = advice
 
 
 class DatastoreFull(DatastoreError):
@@ -117,7 +113,7 @@ class NotInitialised(StorageError):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(
-            f"no cluster in {directory}: it contains no snapshot and no log; create or join a cluster first"
+            f"no cluster in {directory}: it contains no snapshot and no log", "create or join a cluster first"
         )
 
 
@@ -126,8 +122,8 @@ class AlreadyInitialised(StorageError):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(
-            f"cannot create a cluster in {directory}: it already contains one; leave that cluster first, or use "
-            "another directory"
+            f"cannot create a cluster in {directory}: it already contains one",
+            "leave that cluster first, or use another directory",
         )
 
 
@@ -136,7 +132,8 @@ class DirectoryInUse(StorageError):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(
-            f"cannot open {directory}: another process has locked it; stop the other manager, or use another directory"
+            f"cannot open {directory}: another process has locked it",
+            "stop the other manager, or use another directory",
         )
 
 
@@ -145,8 +142,8 @@ class StateMoved(StorageError):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(
-            f"refusing to use {directory}: the cluster has since moved to another engine with `orch cluster migrate`; "
-            "put the current directory back, or run `orch cluster leave --force` and join again or restore a backup"
+            f"refusing to use {directory}: the cluster has since moved to another engine with `orch cluster migrate`",
+            "put the current directory back, or run `orch cluster leave --force` and join again or restore a backup",
         )
 
 
@@ -159,8 +156,8 @@ class StateLocked(DataKeyError):
 
     def __init__(self, file: Path, reason: str) -> None:
         super().__init__(
-            f"cannot decrypt the state directory: {file} is sealed and {reason}; run `orch cluster unlock` with "
-            "the cluster's unlock key"
+            f"cannot decrypt the state directory: {file} is sealed and {reason}",
+            "run `orch cluster unlock` with the cluster's unlock key",
         )
 
 
@@ -173,8 +170,9 @@ class LogCorrupt(StorageError):
         #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
         super().__init__(
-            f"the log is corrupt: {file} at byte {offset_bytes}: {reason}; nothing was changed. Check the disk, "
-            "then restore this manager from a backup, or remove it and rejoin the cluster"
+            f"the log is corrupt: {file} at byte {offset_bytes}: {reason}",
+            "nothing was changed. Check the disk, "
+            "then restore this manager from a backup, or remove it and rejoin the cluster",
         )
 
 
@@ -187,8 +185,9 @@ class SnapshotCorrupt(StorageError):
         #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
         super().__init__(
-            f"the snapshot is corrupt: {file} at byte {offset_bytes}: {reason}; nothing was changed. Check the "
-            "disk, then restore this manager from a backup, or remove it and rejoin the cluster"
+            f"the snapshot is corrupt: {file} at byte {offset_bytes}: {reason}",
+            "nothing was changed. Check the "
+            "disk, then restore this manager from a backup, or remove it and rejoin the cluster",
         )
 
 
@@ -197,8 +196,8 @@ class UnknownFormat(StorageError):
 
     def __init__(self, file: Path, found: int, known: int) -> None:
         super().__init__(
-            f"cannot read {file}: it has format {found}, but this version of orch reads format {known}; nothing was "
-            "changed. Install the newer version again"
+            f"cannot read {file}: it has format {found}, but this version of orch reads format {known}",
+            "nothing was changed. Install the newer version again",
         )
 
 
@@ -207,8 +206,9 @@ class MemberFileCorrupt(StorageError):
 
     def __init__(self, file: Path) -> None:
         super().__init__(
-            f"cannot identify this member: {file} does not match its checksum; nothing was changed. Check the "
-            "disk, then restore this manager from a backup, or remove it and rejoin the cluster"
+            f"cannot identify this member: {file} does not match its checksum",
+            "nothing was changed. Check the "
+            "disk, then restore this manager from a backup, or remove it and rejoin the cluster",
         )
 
 
@@ -226,8 +226,9 @@ class DurabilityLost(FatalError):
     def __init__(self, action: str, cause: OSError) -> None:
         self.action = action
         super().__init__(
-            f"cannot {action}: {cause.strerror or cause}; the state on disk is now unknown, so this process "
-            "must stop. Free up space or repair the disk, then restart the manager"
+            f"cannot {action}: {cause.strerror or cause}",
+            "the state on disk is now unknown, so this process "
+            "must stop. Free up space or repair the disk, then restart the manager",
         )
 
 
@@ -237,9 +238,10 @@ class ApplyFailed(FatalError):
     def __init__(self, index: int, cause: BaseException) -> None:
         self.index = index
         super().__init__(
-            f"cannot apply log entry {index}: {type(cause).__name__}: {cause}; this process must stop so that "
+            f"cannot apply log entry {index}: {type(cause).__name__}: {cause}",
+            "this process must stop so that "
             "the managers do not diverge. If a newer version of orch wrote the entry, install that version; "
-            "otherwise report this as a bug"
+            "otherwise report this as a bug",
         )
 
 
@@ -248,8 +250,8 @@ class Removed(FatalError):
 
     def __init__(self, member_id: int) -> None:
         super().__init__(
-            f"member {member_id:x} was removed from the cluster; this manager must stop. To become a manager "
-            "again, the node must rejoin with a new ID"
+            f"member {member_id:x} was removed from the cluster",
+            "this manager must stop. To become a manager again, the node must rejoin with a new ID",
         )
 
 
@@ -258,8 +260,8 @@ class InternalEngineError(FatalError):
 
     def __init__(self, cause: BaseException) -> None:
         super().__init__(
-            f"internal consensus error: {type(cause).__name__}: {cause}; this process must stop. The data on "
-            "disk is intact: restart the manager and report this as a bug"
+            f"internal consensus error: {type(cause).__name__}: {cause}",
+            "this process must stop. The data on disk is intact: restart the manager and report this as a bug",
         )
 
 
@@ -268,7 +270,8 @@ class SafetyViolation(FatalError):
 
     def __init__(self, what: str) -> None:
         super().__init__(
-            f"the managers disagree about committed state: {what}; this process must stop. Either a disk lost "
+            f"the managers disagree about committed state: {what}",
+            "this process must stop. Either a disk lost "
             "acknowledged data, two managers are using copies of the same state directory, or orch has a "
-            "bug. Remove this manager and rejoin the cluster with an empty directory"
+            "bug. Remove this manager and rejoin the cluster with an empty directory",
         )

@@ -66,14 +66,14 @@ def read_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> 
         others_may_read = files.mode(path) & 0o077
     except FileNotFoundError as error:
         raise DataKeyError(
-            f"cannot decrypt the state directory: the key file {path} is missing; restore it from a backup"
+            f"cannot decrypt the state directory: the key file {path} is missing", "restore it from a backup"
         ) from error
     except (OSError, UnicodeDecodeError) as error:
-        raise DataKeyError(f"cannot read the key file {path}: {error}; check its owner and mode") from error
+        raise DataKeyError(f"cannot read the key file {path}: {error}", "check its owner and mode") from error
     if others_may_read:
         raise DataKeyError(
-            f"refusing to use the key file {path}: it is accessible to other users; run `chmod 600 {path}`, "
-            "and rotate the key if it may have been exposed"
+            f"refusing to use the key file {path}: it is accessible to other users",
+            f"run `chmod 600 {path}`, and rotate the key if it may have been exposed",
         )
     if text.startswith(_SEALED):
         text = _unseal(text, path, unlock_key)

@@ -67,12 +67,12 @@ class Keyring:
                 key_id, key = b"", b""
             if len(key_id) != KEY_ID_BYTES or len(key) != KEY_BYTES:
                 raise DataKeyError(
-                    f"cannot read the data key: {source} line {number} is not a hexadecimal key ID and key; "
-                    "restore the file from a backup"
+                    f"cannot read the data key: {source} line {number} is not a hexadecimal key ID and key",
+                    "restore the file from a backup",
                 )
             keys[key_id] = key
         if not keys:
-            raise DataKeyError(f"cannot read the data key: {source} is empty; restore the file from a backup")
+            raise DataKeyError(f"cannot read the data key: {source} is empty", "restore the file from a backup")
         return cls(key_id, keys)
 
     def format(self) -> str:
@@ -96,8 +96,8 @@ class Keyring:
         if key is None:
             known = ", ".join(known_id.hex() for known_id in self._keys)
             raise DataKeyError(
-                f"cannot decrypt {file}: it needs data key {key_id.hex()}, but the key file contains {known}; "
-                "restore the key file that belongs to this state directory"
+                f"cannot decrypt {file}: it needs data key {key_id.hex()}, but the key file contains {known}",
+                "restore the key file that belongs to this state directory",
             )
         return AESGCM(HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=salt, info=purpose).derive(key))
 

@@ -25,8 +25,8 @@ class LogRewound(FatalError):
 
     def __init__(self) -> None:
         super().__init__(
-            "etcd holds an older state than this manager, as it does after being restored from a backup; this process "
-            "must stop, and continues from etcd's state when it restarts"
+            "etcd holds an older state than this manager, as it does after being restored from a backup",
+            "this process must stop, and continues from etcd's state when it restarts",
         )
 
 

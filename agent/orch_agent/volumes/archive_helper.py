@@ -83,6 +83,14 @@ class _Meter:
             self._agent.send(Progress(self._phase, self.done_bytes))
 
 
+def _reason_and_advice(error: ImageError) -> tuple[str, str]:
+    """Returns the parts of an error. The tar reader gives them only as one text."""
+    if error.advice or "; " not in error.reason:
+        return error.reason, error.advice
+    reason, _, advice = error.reason.rpartition("; ")
+    return reason, advice
+
+
 def _pack(request: Pack, agent: AgentChannel) -> Report:
     agent.send(Report(size_bytes=reading.measure(request.directory)))
     if agent.receive(Proceed) is None:
@@ -121,14 +129,16 @@ def _work(request: Pack | Unpack, agent: AgentChannel) -> Report:
             private_root.enter(writable=[Path(request.directory)], readable=(), hidden=())
         return _pack(request, agent) if isinstance(request, Pack) else _unpack(request, agent)
     except unpacking.NoSpace as error:
-        raise HelperError("RESOURCE_EXHAUSTED", str(error)) from error
+        raise HelperError("RESOURCE_EXHAUSTED", error.reason, error.advice) from error
     except ImageError as error:
-        raise HelperError("INVALID_ARGUMENT", str(error)) from error
-    except (VolumeError, KernelError, OSError) as error:
+        raise HelperError("INVALID_ARGUMENT", *_reason_and_advice(error)) from error
+    except VolumeError as error:
+        raise HelperError("FAILED_PRECONDITION", error.reason, error.advice) from error
+    except (KernelError, OSError) as error:
         raise HelperError("FAILED_PRECONDITION", str(error)) from error
     except MemoryError as error:
         why = f"its hard links or attributes need more than {MEMORY_BYTES_MAX >> 30} GiB of memory"
-        raise HelperError("FAILED_PRECONDITION", f"{why}; copy its files with a task instead") from error
+        raise HelperError("FAILED_PRECONDITION", why, "copy its files with a task instead") from error
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ def _opened_files(directory: str) -> Iterator[_Found]:
         for file in walk(top, ".", is_sorted=False, is_live=True):
             if file.depth > defaults.VOLUME_DEPTH:
                 why = f"{file.name[:200]}... is more than {defaults.VOLUME_DEPTH} directories deep"
-                raise VolumeError(f"{why}; move it further up")
+                raise VolumeError(why, "move it further up")
             if file.kind in (TarEntryKind.FILE, TarEntryKind.DIRECTORY):
                 yield from _opened(file)
             else:

@@ -22,6 +22,7 @@ from orch_model.events import StoreEventSink
 from orch_model.volumes.copies import export_command
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, VOLUME_NAME
 from orch_support import loggers
+from orch_support.errors import AdvisedError
 from orch_support.loggers import report_damage
 from orch_support.state_files import remove_file, sync_directory, write_file
 
@@ -42,7 +43,7 @@ _REMOVALS_KEPT = 1000
 _OCTAL_ESCAPE = re.compile(rb"\\([0-7]{3})")
 
 
-class VolumeError(Exception):
+class VolumeError(AdvisedError):
     """The base class of volume errors. Raised directly when a volume cannot be mounted or populated."""
 
 
@@ -148,14 +149,15 @@ class VolumeStore:
         forget = f"orch volume rm --node {node} {name}"
         if not (self._directory(name) / _DATA).is_dir() and not (self._root / _REMOVED / name).exists():
             raise VolumeError(
-                f"the data of volume {name} is missing from the disk of {node}; bring it back, restore it with "
-                f"orch volume import, or start with an empty volume after: {forget}"
+                f"the data of volume {name} is missing from the disk of {node}",
+                f"bring it back, restore it with orch volume import, or start with an empty volume after: {forget}",
             )
         if generation is not None and generation < self.superseded_below(name):
             raise VolumeError(
-                f"volume {name} was moved away from {node} or replaced after the managers' backup; save this copy with "
+                f"volume {name} was moved away from {node} or replaced after the managers' backup",
+                "save this copy with "
                 f"{export_command(name, node)}, find the other with orch volume ls, then run: "
-                f"orch volume create --node NODE {name} && {forget}"
+                f"orch volume create --node NODE {name} && {forget}",
             )
 
     def supersede(self, name: str, below: int, *, is_kept: bool = False) -> None:
@@ -241,11 +243,11 @@ class VolumeStore:
             labels = self._read(name, directory).labels
             using = users(name) if users is not None else ()
             if using:
-                raise VolumeInUse(f"volume {name} is in use by {', '.join(using)}; remove its users first")
+                raise VolumeInUse(f"volume {name} is in use by {', '.join(using)}", "remove its users first")
             if self.is_kept(name) and not even_if_kept:
                 raise VolumeInUse(
-                    f"this copy of volume {name} may have data that no other has; "
-                    "run orch status on a manager to see how to save and remove it"
+                    f"this copy of volume {name} may have data that no other has",
+                    "run orch status on a manager to see how to save and remove it",
                 )
             _refuse_mounts(directory)
             directory.rename(trash)
@@ -294,9 +296,9 @@ class VolumeStore:
         directory = self._directory(name)
         with files.locked(self._root / ".lock"):
             if using := users(name):
-                raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}; try again")
+                raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}", "try again")
             if not replace and not self.is_empty(name):
-                raise VolumeError(f"volume {name} is not empty; to replace its data, add --force")
+                raise VolumeError(f"volume {name} is not empty", "to replace its data, add --force")
             _refuse_mounts(directory)
             exists = directory.exists()
             kept = self._read(name, directory).labels if exists else {}
@@ -357,7 +359,7 @@ class VolumeStore:
             return Volume(name, str(directory / _DATA), metadata.labels, metadata.created)
         except (OSError, UnicodeError, msgspec.DecodeError):
             if not directory.is_dir():
-                raise VolumeNotFound(f"no volume {name!r} on this node; list volumes with orch volume ls") from None
+                raise VolumeNotFound(f"no volume {name!r} on this node", "list volumes with orch volume ls") from None
         effect = "the volume keeps its data but has no labels until the next task mounts it"
         report_damage(directory / _METADATA_FILE, effect)
         return Volume(name, str(directory / _DATA), {}, "", damage=f"{directory / _METADATA_FILE} is damaged; {effect}")
@@ -365,8 +367,8 @@ class VolumeStore:
     def _directory(self, name: str) -> Path:
         if not VOLUME_NAME.match(name):
             raise InvalidVolumeName(
-                f"{name[:100]!r} is not a valid volume name; use a letter or digit followed by letters, "
-                "digits, _ . or -"
+                f"{name[:100]!r} is not a valid volume name",
+                "use a letter or digit followed by letters, digits, _ . or -",
             )
         return self._root / name
 
@@ -404,7 +406,7 @@ def _refuse_mounts(directory: Path) -> None:
     for point in mounted_paths():
         if (point + b"/").startswith(inside):
             where = point.decode(errors="replace")
-            raise VolumeInUse(f"a file system is mounted at {where}, and would lose its files; unmount it first")
+            raise VolumeInUse(f"a file system is mounted at {where}, and would lose its files", "unmount it first")
 
 
 def _write_metadata(directory: Path, labels: Mapping[str, str], *, durable: bool) -> None:

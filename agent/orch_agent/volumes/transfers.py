@@ -107,7 +107,7 @@ class VolumeTransfers:
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
         """Serves a call, and sends its result or error. After an error, no volume has changed."""
         advice = "try again when one has ended, or ask an admin, who can move more volumes together"
-        refusal = RelayFailed("RESOURCE_EXHAUSTED", f"it has too many volume transfers; {advice}")
+        refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers", advice)
         inputs = _Inputs(client)
         last = calls.RelayOutput(result=calls.RelayResult())
         try:
@@ -117,7 +117,10 @@ class VolumeTransfers:
                         await self._read(call.volume_read, client, inputs)
                     else:
                         await self._write(call.volume_write, client, inputs, call.client)
-            except (RelayFailed, VolumeError, OSError) as error:
+            except (RelayFailed, VolumeError) as error:
+                failure = calls.CallError(code=_code(error), message=error.reason, advice=error.advice)
+                last = calls.RelayOutput(error=failure)
+            except OSError as error:
                 last = calls.RelayOutput(error=calls.CallError(code=_code(error), message=str(error)))
             inputs.discard()
             await client.send(last)
@@ -131,11 +134,11 @@ class VolumeTransfers:
 
         async def require_intact() -> None:
             if await asyncio.to_thread(_identity, volume) != identity:
-                raise VolumeError("the volume was removed or replaced while it was read; try again")
+                raise VolumeError("the volume was removed or replaced while it was read", "try again")
             # A move would lose what a task writes from now on. An export may run beside tasks.
             users = self._users(call.name) if call.exact else ()
             if users:
-                raise VolumeInUse(f"{', '.join(users)} has not stopped; try again")
+                raise VolumeInUse(f"{', '.join(users)} has not stopped", "try again")
 
         async with _start(Pack, Path(volume.path), exact=call.exact) as helper:
             report = await _next_report(helper, client)
@@ -173,7 +176,7 @@ class VolumeTransfers:
         def begin_commit(name: str) -> Sequence[str]:
             """Runs under the store's lock, so that the write of a former leader cannot land on top of a later one."""
             if staged not in self._writes:
-                raise VolumeError("another import or move has replaced the volume meanwhile; try again")
+                raise VolumeError("another import or move has replaced the volume meanwhile", "try again")
             for other, volume in list(self._writes.items()):
                 if volume == name:
                     self._writes.pop(other, None)

@@ -69,13 +69,13 @@ def require_space(directory: Path | int, needed_bytes: int) -> None:
     found = os.statvfs(directory)
     advice = "free some space there (orch system df), or choose another node"
     if found.f_favail < found.f_files // 100:
-        raise NoSpace(f"its disk cannot hold more files; {advice}")
+        raise NoSpace("its disk cannot hold more files", advice)
     try:
         files.require_space(directory, needed_bytes)
     except DiskFull:
         needed = f"{needed_bytes >> 20} MiB and a reserve" if needed_bytes > _STEP_BYTES else "the data"
         free_mib = found.f_bavail * found.f_frsize >> 20
-        raise NoSpace(f"its disk has {free_mib} MiB left, which is not enough for {needed}; {advice}") from None
+        raise NoSpace(f"its disk has {free_mib} MiB left, which is not enough for {needed}", advice) from None
 
 
 def unpack(source: ByteSource, directory: str, *, exact: bool, on_data: Callable[[int], None]) -> None:
@@ -115,7 +115,7 @@ class _Unpacker:
             where = f"cannot unpack {name[:200]!r}" if self._open else "cannot unpack the archive"
             raise VolumeError(f"{where}: {error.strerror}") from error
         if not self._entries.entries:
-            raise ArchiveRefused("the archive has no entries; check that it is the right file")
+            raise ArchiveRefused("the archive has no entries", "check that it is the right file")
 
     def _count(self, size_bytes: int) -> bool:
         """Checks the free space once per step, and returns whether it did."""
@@ -222,7 +222,7 @@ class _Unpacker:
                     os.setxattr(descriptor, name, value)
                 except OSError as error:
                     why = f"cannot set the attribute {name[:100]!r} of {entry.name[:200]!r}: {error.strerror}"
-                    raise VolumeError(f"{why}; choose a node whose file system supports it") from error
+                    raise VolumeError(why, "choose a node whose file system supports it") from error
         os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
 
 
@@ -243,7 +243,7 @@ def _encode_acl(entry: TarEntry, text: str) -> bytes:
         return struct.pack("<I", _ACL_VERSION) + body
     except (ValueError, KeyError, struct.error):
         why = f"cannot unpack {entry.name[:200]!r}: its ACL has names instead of IDs, or is malformed"
-        raise ArchiveRefused(f"{why}; create the archive with tar --xattrs and without --acls") from None
+        raise ArchiveRefused(why, "create the archive with tar --xattrs and without --acls") from None
 
 
 def _parse_acl_rule(line: str) -> tuple[int, int, int]:
@@ -266,4 +266,6 @@ def _split(name: str) -> _Parts:
 
 
 def _refused(name: str, reason: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the archive has the entry {name[:200]!r}, but {reason}; create it again without that entry")
+    return ArchiveRefused(
+        f"the archive has the entry {name[:200]!r}, but {reason}", "create it again without that entry"
+    )

@@ -131,7 +131,8 @@ class Participant(MigrationServicer):
         except DatastoreError as error:
             raise FailedPrecondition(_WHAT, error.reason, error.advice) from error
         except (ConsensusError, OSError) as error:
-            raise Unavailable(_WHAT, str(error).partition("; ")[0], "check its log, and try again") from error
+            reason = error.reason if isinstance(error, ConsensusError) else str(error)
+            raise Unavailable(_WHAT, reason, "check its log, and try again") from error
         status = self._engine.status()
         response.member_ids.extend({status.member_id, *(member.raft_id for member in status.members)})
         response.removed_ids.extend(status.removed_ids)

@@ -117,9 +117,8 @@ class TransferStreams:
         if output is None or output.error.code == "UNAVAILABLE":
             raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
         if output.HasField("error"):
-            why, advice = _split_advice(output.error.message)
             kind = type(from_call_error(output.error.code, ""))
-            raise kind(what, f"on {name}: {why}", advice)
+            raise kind(what, f"on {name}: {output.error.message}", output.error.advice)
         return output
 
     async def _pump(
@@ -150,9 +149,3 @@ class TransferStreams:
                 raise Unavailable(what, f"nothing was copied for {limit_s:g} s", f"check the disk of node {name}")
             await asyncio.sleep(_WATCH_S)
         raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
-
-
-def _split_advice(message: str) -> tuple[str, str]:
-    """Returns the reason and the advice in a node's error. Nodes, those of 0.1.0 included, send them as one text."""
-    why, _, advice = message.rpartition("; ")
-    return (why, advice) if why else (advice, "")
