@@ -49,6 +49,14 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     if node.status.state != NodeState.NODE_STATE_READY:
         node.status.state = NodeState.NODE_STATE_READY
         node.status.since_unix_ms = transaction.now_unix_ms
+    _set_notice(transaction, node, reported, key_notice)
+    if node.SerializeToString(deterministic=True) != before:
+        transaction.update(node)
+    return ""
+
+
+def _set_notice(transaction: Transaction, node: Node, reported: str, key_notice: str) -> None:
+    """Says what the leader has ignored of a node's description, and audits that once."""
     notice = key_notice or rename_notice(node, reported)
     if notice and notice != node.status.message:
         if key_notice:
@@ -60,9 +68,6 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
         set_node_message(node, notice, reported_hostname=reported)
     else:
         set_node_message(node, notice)
-    if node.SerializeToString(deterministic=True) != before:
-        transaction.update(node)
-    return ""
 
 
 def write_down(transaction: Transaction, node_id: str, why: str, stop_reason: NodeStopReason.ValueType) -> None:
