@@ -8,11 +8,16 @@
 
 from pathlib import Path
 
-from orch_support.errors import AdvisedError
 
-
-class ConsensusError(AdvisedError):
+class ConsensusError(Exception):
     """The base class of this package's errors."""
+
+    def __init__(self, reason: str, advice: str = "") -> None:
+        super().__init__(f"{reason}; {advice}" if advice else reason)
+        #: The cause.
+        self.reason = reason
+        #: What an operator can do about it.
+        self.advice = advice
 
 
 class ProposalError(ConsensusError):

@@ -15,8 +15,8 @@ from pathlib import Path
 from orch_consensus.engine import Member
 from orch_consensus.errors import ConsensusError, DatastoreError
 from orch_manager import engines
-from orch_manager.api.autolock import current_key, format_key
 from orch_manager.restore import restore, write
+from orch_manager.state.autolock import current_key, format_key
 from orch_model.datastore import InvalidDatastore
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_rpc.backups import read_backup

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from orch_consensus.engine import Member, term_after_restore
 from orch_manager import engines
-from orch_manager.api.autolock import current_key
 from orch_manager.ca.roots import issue_to_node, trusted_roots
+from orch_manager.state.autolock import current_key
 from orch_manager.state.volume_copies import SUPERSEDED, diverged_state
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import StoreObject

@@ -21,8 +21,8 @@ from cluster.shared_playgrounds import build_test_image, running_playground
 from etcd_server import Authority
 from gateway.clients import DockerCli
 from orch_consensus.keys import Keyring
-from orch_manager.api.autolock import parse_key
 from orch_manager.restore import restore
+from orch_manager.state.autolock import parse_key
 from orch_playground import etcd
 from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END
 from orch_rpc.backups import read_backup

@@ -25,9 +25,9 @@ from orch_etcd.client import EtcdClient
 from orch_etcd.endpoints import read_tls_files
 from orch_etcd.keyspace import put
 from orch_manager import engines, restore
-from orch_manager.api.autolock import parse_key
 from orch_manager.clock import SystemClock
 from orch_manager.server.process import Manager, ManagerOptions
+from orch_manager.state.autolock import parse_key
 from orch_manager.store.schema import KINDS
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any
 
 from orch_consensus.errors import DatastoreFull
-from orch_manager.api.autolock import change_key, current_key, format_key
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.destinations import DestinationApi
 from orch_manager.api.listing import Lister
@@ -33,6 +32,7 @@ from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.route_certificates.issuer import Issuer
+from orch_manager.state.autolock import change_key, current_key, format_key
 from orch_manager.state.logins import add_credentials
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.task_states import last_placed

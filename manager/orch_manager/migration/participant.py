@@ -17,11 +17,11 @@ from orch_consensus.keys import Keyring
 from orch_consensus.replaceable import ReplaceableEngine
 from orch_etcd import provisioning
 from orch_etcd.directory import write_directory, write_spec
-from orch_manager.api.autolock import current_key
 from orch_manager.engines import datastore_access
 from orch_manager.members.view import is_leader, own_member
 from orch_manager.migration.directories import StateDirectory
 from orch_manager.migration.settings import merged_spec
+from orch_manager.state.autolock import current_key
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.datastore_pb2 import DatastoreAccess, DatastoreSpec

@@ -16,7 +16,6 @@ from orch_consensus.engine import ConsensusEngine
 from orch_consensus.errors import ConsensusError
 from orch_consensus.replaceable import ReplaceableEngine
 from orch_manager import engines
-from orch_manager.api.autolock import current_key
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.destinations import DestinationApi
 from orch_manager.api.listing import Lister
@@ -68,6 +67,7 @@ from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.server.policy import ManagerPolicy
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
+from orch_manager.state.autolock import current_key
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
 from orch_manager.upgrade.converter import Converter

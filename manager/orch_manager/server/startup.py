@@ -9,9 +9,9 @@ from pathlib import Path
 from orch_consensus.engine import Member
 from orch_etcd import directory as etcd_directory
 from orch_manager import engines
-from orch_manager.api.autolock import parse_key
 from orch_manager.engines import EngineFactory
 from orch_manager.server.bootstrap import read_initial_objects
+from orch_manager.state.autolock import parse_key
 from orch_proto.objects_pb2 import StoreChanges
 from orch_proto.raft_pb2 import GetDatastoreResponse
 from orch_raft.recovery import force_new_cluster

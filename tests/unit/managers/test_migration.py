@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from etcd_server import EtcdServer
-from orch_manager.api.autolock import parse_key
+from orch_manager.state.autolock import parse_key
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_raft.storage import check_unlock_key, is_locked

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from orch_consensus.errors import StateLocked
-from orch_manager.api.autolock import parse_key
+from orch_manager.state.autolock import parse_key
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.specs_pb2 import NodeRole
