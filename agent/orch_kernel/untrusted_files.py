@@ -38,6 +38,11 @@ def open_confined(root: int, path: str, *, resolve: int = 0) -> int:
     container can do that, device rules or `nodev` mounts must confine the caller. `resolve` is for `open_in_root`.
     """
     os.close(_open_regular(root, path, os.O_PATH, resolve))
+    return reopen_confined(root, path, resolve=resolve)
+
+
+def reopen_confined(root: int, path: str, *, resolve: int = 0) -> int:
+    """The second lookup of `open_confined`, for a caller that has just found a regular file there with O_PATH."""
     return _despite_lease(lambda: _open_regular(root, path, os.O_RDONLY | _FLAGS, resolve), path)
 
 

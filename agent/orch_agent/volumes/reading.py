@@ -21,7 +21,7 @@ from orch_images.tar.sparse import Extent
 from orch_images.tar.tree import TreeFile, as_hard_link, live_content, read_padded, walk
 from orch_images.tar.writer import END_OF_ARCHIVE, encode_header, padding
 from orch_kernel.mounts import RESOLVE_NO_SYMLINKS
-from orch_kernel.untrusted_files import open_confined
+from orch_kernel.untrusted_files import reopen_confined
 from orch_proto import defaults
 
 _CHUNK_BYTES: Final = defaults.RELAY_CHUNK_BYTES
@@ -73,7 +73,7 @@ def _opened(file: TreeFile) -> Iterator[_Found]:
     is_regular = file.kind is TarEntryKind.FILE
     try:
         if is_regular:
-            descriptor = open_confined(file.parent, file.leaf, resolve=RESOLVE_NO_SYMLINKS)
+            descriptor = reopen_confined(file.parent, file.leaf, resolve=RESOLVE_NO_SYMLINKS)
         else:
             descriptor = file.open_directory()
     except FileNotFoundError:
@@ -82,7 +82,7 @@ def _opened(file: TreeFile) -> Iterator[_Found]:
         # The helper has no /proc, so it has looked the name up again. That may have been given to another file.
         file.status = os.fstat(descriptor)
         extents = _extents(descriptor, file.status) if is_regular else ()
-        yield _Found(file, replace(file.entry(), xattrs=_xattrs(descriptor), extents=extents), descriptor)
+        yield _Found(file, file.entry(xattrs=_xattrs(descriptor), extents=extents), descriptor)
     finally:
         os.close(descriptor)
 

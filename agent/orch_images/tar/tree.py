@@ -50,11 +50,13 @@ class TreeFile:
         """Whether there are hard links to it."""
         return self.status.st_nlink > 1 and self.kind is not TarEntryKind.DIRECTORY
 
-    def entry(self) -> TarEntry:
-        """Returns its entry, without extended attributes and without holes."""
+    def entry(self, *, xattrs: dict[str, bytes] | None = None, extents: tuple[Extent, ...] | None = None) -> TarEntry:
+        """Returns its entry, by default without extended attributes and without holes."""
         status = self.status
         kind = self.kind
         is_file = kind is TarEntryKind.FILE
+        if extents is None:
+            extents = (Extent(0, status.st_size),) if is_file else ()
         return TarEntry(
             self.name,
             kind,
@@ -65,7 +67,8 @@ class TreeFile:
             mtime_ns=status.st_mtime_ns,
             target=os.readlink("", dir_fd=self.handle) if kind is TarEntryKind.SYMLINK else "",
             device=(os.major(status.st_rdev), os.minor(status.st_rdev)),
-            extents=(Extent(0, status.st_size),) if is_file else (),
+            xattrs=xattrs or {},
+            extents=extents,
         )
 
     def open_directory(self) -> int:
