@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
@@ -12,6 +13,7 @@ from orch_compose.service.resources import BY_DEVICE
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.field_values import spelled
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
+from orch_model.service_settings import SETTINGS, Setting
 from orch_model.services.pods import SERVICE_PREFIX, partner_of
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
@@ -103,6 +105,7 @@ class _Writer:
             if "certificate" in route:
                 route["certificate"] = self._declare("secrets", route["certificate"])
         self._add_secret_variables(table, spec)
+        _drop_unapplied_labels(table, spec)
         partner = partner_of(task)
         rest = {
             "network_mode": SERVICE_PREFIX + self._key(partner) if partner else "",
@@ -180,6 +183,27 @@ def _plain(field: Any, value: Any) -> object:
     if field.is_repeated:
         return [_table(item) if field.message_type else item for item in value]
     return spelled(field, value)
+
+
+def _drop_unapplied_labels(table: _Table, spec: ServiceSpec) -> None:
+    """Leaves out the labels that would give the file a setting which the service does not have.
+
+    The managers store any label unchecked, so ``orch.docker_api=admin`` could wait for an administrator's export.
+    """
+    labels = table.get("deploy", {}).get("labels", {})
+    for name, setting in SETTINGS.items():
+        counts_in_file = setting.label in labels and name not in table.get("x-orch", ())
+        if counts_in_file and not _is_label_applied(setting, spec):
+            del labels[setting.label]
+
+
+def _is_label_applied(setting: Setting, spec: ServiceSpec) -> bool:
+    applied = copy.deepcopy(spec)
+    try:
+        setting.set_from_text(applied, spec.annotations.labels[setting.label])
+    except ValueError:
+        return False
+    return applied == spec
 
 
 def _put_platform(table: _Table, placement: types.Placement) -> None:

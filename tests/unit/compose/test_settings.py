@@ -127,3 +127,16 @@ def test_a_label_is_checked_like_its_key() -> None:
     assert "a.yml:4: services.web.deploy.labels" in service_problems("deploy: {labels: {orch.schedule: '@daily'}}")[0]
     assert "conflict" in service_problems("userns: true\ndeploy: {labels: {orch.userns: false}}")[0]
     assert privileges.required_by_container(built("-l orch.userns=false web").task.container) == ("host-userns",)
+
+
+@each_setting
+def test_an_export_does_not_wake_a_label_that_had_no_effect(setting: Setting) -> None:
+    """A deployer can store any label through the API, and an administrator may deploy the export as another stack."""
+    text = example(setting)[1]
+    plain = stack(setting, {}, {}).spec
+    for planted in (text, "=,="):
+        stored = stack(setting, {}, {}).spec
+        stored.services[0].annotations.labels[setting.label] = planted
+        assert load(export_stack(stored)).spec.services == plain.services
+    effective = stack(setting, {}, {setting.label: text}).spec
+    assert load(export_stack(effective)).spec.services == effective.services
