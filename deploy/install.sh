@@ -3,7 +3,7 @@
 #
 #   deploy/install.sh                 install or upgrade, and start the node daemon
 #   deploy/install.sh --no-start      install or upgrade only
-#   deploy/install.sh --stage DIR     install under DIR, for inspection or testing
+#   deploy/install.sh --stage DIR     install under DIR, to run `orch node upgrade` from there or to inspect it
 #   deploy/install.sh --uninstall     remove everything but the data; see uninstall.sh
 #
 # An upgrade restarts the node daemon; containers keep running.
@@ -46,7 +46,7 @@ fi
 # apt and pip need the host's proxy, which Debian's sudo drops.
 while IFS== read -r name value; do
   [ -n "${!name:-}" ] || export "$name=${value//[\"\']/}"
-done < <(grep -isoP '^(export )?\K(https?|no)_proxy=\S*' "$stage/etc/environment")
+done < <(grep -hisoP '^(export )?\K(https?|no)_proxy=\S*' "$stage/etc/environment" /etc/environment)
 
 install -D -m 755 deploy/uninstall.sh "$stage/opt/orch/uninstall.sh"
 # Through bash, because this tree may be in a /tmp that forbids programs.
@@ -129,10 +129,11 @@ if [ -n "$start" ]; then
   fi
 elif [ -n "$stage" ]; then
   echo "orch is installed in $stage/opt/orch"
+  echo "On a manager, upgrade the whole cluster with: sudo $venv/bin/orch node upgrade"
 elif [ ! -d /run/systemd/system ]; then
   echo 'orch is installed. Let your init system start or restart /opt/orch/venv/bin/orchd'
 elif systemctl is-active --quiet orchd.service; then
-  echo 'orch is upgraded, but the old daemon is still running.'
+  echo 'orch is upgraded, but the old daemon is still running. Until it restarts, new tasks may fail on this node.'
   echo 'On a manager, upgrade the whole cluster with: orch node upgrade. Otherwise run: systemctl restart orchd'
 else
   echo 'orch is installed. Start its daemon with: systemctl enable --now orchd'

@@ -135,7 +135,9 @@ def refuse_unsafe_upgrades(first: Host, second: Host, third: Host) -> None:
     wait_for(lambda: re.search("Ready +Active +Reachable", first.run("orch node ls")), "a second manager", LIMIT_S)
     first.run("orch cluster lock")
     first.run(f"sed -i '/^VERSION/s/[0-9][0-9a-z.]*/{NEXT_VERSION}/' orch/proto/orch_proto/version.py")
-    assert "orch node upgrade" in first.run("orch/deploy/install.sh --no-start", timeout_s=LIMIT_S)
+    assert "orch node upgrade" in first.run("orch/deploy/install.sh --stage /opt/orch-new", timeout_s=LIMIT_S)
+    assert NEXT_VERSION not in first.run("/opt/orch/venv/bin/orch --version")
+    first.run("ln -sf /opt/orch-new/opt/orch/venv/bin/orch /usr/local/bin/orch")  # until this node's upgrade
     assert "cannot add nodes" in sudo_orch(first, f"node add {NOBODY}", ok=False)
     assert "no quorum" in sudo_orch(first, "node upgrade", ok=False)
     assert "no ssh destination is known for node3" in sudo_orch(first, "node upgrade --force", ok=False)
@@ -155,6 +157,7 @@ def upgrade(first: Host, second: Host, third: Host) -> None:
         output = sudo_orch(first, f"node upgrade --force --ssh node3=admin@{third.address}")
     finally:
         requests.end()
+    first.run("rm -r /opt/orch-new")
     steps = re.findall(r": (installing|node\d is ready)", output)
     assert steps == [step for host in hosts for step in ("installing", f"{host.name} is ready")]
     assert first.run("orch node ls").count(NEXT_VERSION) == 3

@@ -102,3 +102,11 @@ def test_the_installer_waits_for_another_apt(tmp_path: Path) -> None:
     environment = {"PATH": f"{tmp_path}:{os.defpath}", "PYTHON": sys.executable}
     subprocess.run([ROOT / "deploy/prepare-host.sh", "--packages-only"], env=environment, check=True)
     assert (tmp_path / "installed").exists()
+
+
+def test_a_stage_uses_the_hosts_proxy(stage: Path) -> None:
+    """An upgrade starts from an empty stage. Here, grep finds the host's files in another directory."""
+    write(stage / "host/environment", "https_proxy=http://a:3128")
+    write(stage / "bin/grep", f'#!/bin/bash\nexec {shutil.which("grep")} "${{@/#\\/etc/{stage}/host}}"')
+    assert install(stage) == ""
+    assert "https_proxy=http://a:3128" in (stage / "environment").read_text().splitlines()
