@@ -145,7 +145,7 @@ class Orchd:
         async with self._membership_change:
             self._require_no_cluster("cannot create a cluster")
             addresses = self._addresses(request)
-            if self._options.slirp_socket is None:
+            if not self._options.is_rootless:
                 check_data_path_port(request.spec.network.data_path_port)
             membership = addresses.membership(new_id(), new_id())
             trust = await asyncio.to_thread(create_trust, membership.cluster_id, membership.node_id)
@@ -177,7 +177,7 @@ class Orchd:
             Unavailable: no manager responded.
         """
         async with self._membership_change:
-            if self._options.slirp_socket is not None:
+            if self._options.is_rootless:
                 raise FailedPrecondition(
                     "cannot join a cluster",
                     "this orchd runs without root, so other nodes cannot reach its network",
@@ -381,7 +381,7 @@ class Orchd:
 
     def _join_command(self, token: str, membership: NodeMembership) -> str:
         """Returns the command that another node runs to join the cluster, or an empty string in rootless mode."""
-        if self._options.slirp_socket is not None:
+        if self._options.is_rootless:
             return ""
         return f"orch cluster join --token {token} {membership.advertise_address}"
 
@@ -451,7 +451,7 @@ class Orchd:
         found = node_addresses(
             request, advertise_default=self._options.advertise_address, listen_default=self._options.listen_address
         )
-        if request.data_path_address and self._options.slirp_socket is None:
+        if request.data_path_address and not self._options.is_rootless:
             return replace(found, data_path=resolve_data_path_address(found.data_path))
         return found
 
@@ -484,7 +484,7 @@ def main() -> None:
     systemd_notify.take_environment()
     for directory in (options.state_dir, options.run_dir):
         directory.mkdir(mode=0o711 if directory == options.run_dir else 0o700, parents=True, exist_ok=True)
-    if options.slirp_socket is None:
+    if not options.is_rootless:
         ensure_tmpfs(options.run_dir)  # In rootless mode, the subdirectories are already mounted.
     if not acquire_lock(options.state_dir / "orchd.lock"):
         sys.exit(f"orchd: another orchd uses {options.state_dir}; stop it first, or use a different --state-dir")

@@ -15,6 +15,7 @@ import grpc
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.containers.file_calls import FileCalls
+from orch_agent.containers.service import ContainerCalls
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.doctor.network_check import NetworkDoctor
@@ -43,6 +44,7 @@ from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.peer_health import PeerMonitor
 from orch_agent.network.sync import NetworkSync
 from orch_agent.observability.cpu_meter import CpuMeter
+from orch_agent.observability.disk_usage import DiskMeter
 from orch_agent.observability.metrics import NodeCollector
 from orch_agent.observability.stats import StatsReader
 from orch_agent.observability.usage import UsageRecorder
@@ -51,17 +53,24 @@ from orch_agent.rootless.ports import PortForwarder
 from orch_agent.runtime import Runtime
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.client import SessionClient
+from orch_agent.session.image_calls import ImageCalls
+from orch_agent.session.image_streams import ImageStreams
+from orch_agent.session.log_streams import LogStreams
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.refusals import RefusalReporter
 from orch_agent.session.relay import RelayServer
+from orch_agent.session.volume_calls import VolumeCalls
 from orch_agent.task.context import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.images import TaskImages
 from orch_agent.task.kept_containers import KeptContainers
+from orch_agent.task.mounting import TaskMounter
 from orch_agent.task.networks import TaskNetworks
+from orch_agent.task.policy import TaskPolicy
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
+from orch_agent.task.storage import TaskStorage
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
@@ -132,149 +141,25 @@ class Agent:
         self._membership = membership
         self._events = node
         self._options = options
-        description = describe_node(membership.hostname or options.hostname, membership.data_path_address)
-        known_node = objects.Node(id=membership.node_id, description=description)
-        # `ImageGarbageCollector` cleans up the store later.
-        self._images = ImageStore(options.state_dir / "images", sweep=False)
-        files.remove_tree(uploads := options.state_dir / "uploads")  # Left over from interrupted uploads.
-        self._snapshots = Snapshots(options.state_dir / "snapshots")
-        self._volumes = VolumeStore(options.state_dir / "volumes")
-        self._containers = KeptContainers(options.state_dir / "containers")
-        in_use = InUse(self._node, lambda: self._worker, self._containers, MountPoints(options.run_dir / "mounts"))
-        self._records = TaskRecords(options.run_dir / "tasks")
-        self._reporter = StatusReporter()
-        runtime_socket, network_socket = options.runtime_root / "runtime.sock", options.network_root / "network.sock"
-        self._runtime_link = PacketLink("runtime", runtime_socket, max_request_bytes=runtime_names.MAX_MESSAGE_BYTES)
-        self._network_link = PacketLink("network", network_socket, max_request_bytes=network_limits.MAX_MESSAGE_BYTES)
-        self._runtime = Runtime(self._runtime_link, self._record_event)
-        self._health = NodeHealth(self._runtime_link, self._network_link, options.state_dir, options.run_dir)
         # A rootless node is behind NAT, which cannot carry overlay traffic.
-        is_rootless = options.slirp_socket is not None
-        data_path = "" if is_rootless else membership.data_path_address
-        local_node = (
-            LocalNode(membership.node_id) if is_rootless else LocalNode.on_this_host(membership.node_id, data_path)
-        )
-        self._network = NetworkSync(
-            self._network_link,
-            local_node,
-            lambda: [*in_use.attached_tasks(), *self._doctor.task_ids],
-            forwarded=is_rootless,
-        )
-        self._ingress = Ingress(
-            HaproxyProcess(
-                options.ingress_dir,
-                lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
-                HaproxyOptions(
-                    find=refuse_rootless if is_rootless else find_haproxy, local_clients=options.local_clients
-                ),
-            ),
-            self._assigned_objects,
-            self._network.routes,
-        )
-        self._network.on_flushed = self._ingress.apply
-        self._traffic = TrafficCounter(self._ingress, self._assigned_objects)
-        fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
-        self._data_path = DataPath(local_node, self._network.peers, self._data_path_changed, fetch_key)
-        self._doctor = NetworkDoctor(
-            self._network_link,
-            lambda: self._data_path.local_node,
-            self._assigned_objects,
-            in_use.attached_tasks,
-            namespaces := options.network_root / "netns",
-        )
-        self._stats = StatsReader(self._runtime)
-        workers = self._image_workers = ImageWorkers(options.state_dir, options.run_dir)
-        pulls = ImagePulls(workers, self._images.root)
-        peers = ImagePeers(membership.node_id, self._images, workers, uploads, lambda: self._session.channel)
-        self._preparer = TaskPreparer(
-            node=self._node,
-            assigned=self._assigned_objects,
-            images=TaskImages(self._images, self._containers, self._assigned_objects, pulls.pull, peers.fetch),
-            networks=TaskNetworks(self._network_link, self._network.attach, self._assigned_objects, namespaces),
-            snapshots=self._snapshots,
-            volumes=self._volumes,
-            containers=self._containers,
-            volume_users=in_use.volume_users,
-            mount_points=in_use.mount_points,
-            records=self._records,
-            sockets=TaskSockets(gateway, self._records.directory),
-            log_dir=options.state_dir / "logs",
-            host_gateway=membership.host,
-            helper_cgroups=self._runtime.helper_cgroups,
-            # A rootless node cannot create devices, or tell root's files from those of other users.
-            cdi=CdiSpecifications(() if is_rootless else options.cdi_dirs),
-            denied=options.deny,
-            is_userns_default=options.userns,
-            daemon_dirs=(str(options.state_dir), str(options.run_dir)),
-        )
+        self._data_path_address = "" if options.is_rootless else membership.data_path_address
         self._group = TaskGroup()
-        context = TaskContext(
-            node_id=membership.node_id,
-            runtime=self._runtime,
-            preparer=self._preparer,
-            records=self._records,
-            finished_jobs=FinishedJobs(options.state_dir / "finished-jobs"),
-            report=self._report,
-            open_layers=self._containers.open_layers,
-        )
+        # Each step uses the parts of earlier steps directly, and those of later steps through a function.
+        self._open_stores()
+        self._create_links()
+        self._create_network()
+        self._create_image_jobs()
+        context = self._create_task_context(gateway)
         self._worker: Worker = Worker(context, self._reporter, self._network, self._group)
         self._runtime_link.on_event = self._worker.runtime_event
         self._runtime_link.on_connected = self._worker.runtime_connected
         self._network_link.on_connected = self._network_connected
-        callback_socket = options.runtime_root / CALLBACK_SOCKET
-        self._build_callbacks = BuildCallbacks(membership.node_id, callback_socket, lambda: self._session.channel)
-        self._builds = BuildServer(
-            workers,
-            images=self._images.root,
-            runtime_socket=runtime_socket,
-            network_socket=network_socket,
-            host_gateway=membership.host,
-            path=options.manager_socket.with_name(SOCKET_NAME),
-            callback_socket=callback_socket,
-            denied=options.deny,
-            overlay_port=lambda: self._records.policy.data_path_port,
-            quota_group=lambda team: group_of(self._records.policy.teams, team),
-        )
-        self._collection = ImageGarbageCollector(
-            membership.node_id,
-            self._images,
-            in_use.images,
-            lambda: self._session.channel,
-            marks=options.image_gc,
-            secrets_dir=options.runtime_root,
-        )
-        self._relay = RelayServer(
-            node=self._node,
-            images=self._images,
-            preparer=self._preparer,
-            controllers=self._worker.controllers,
-            scratch=uploads,
-            runtime_socket=runtime_socket,
-            workers=workers,
-            builds=self._builds,
-            peers=peers,
-            collection=self._collection,
-            volumes=VolumeTransfers(self._volumes, in_use.mounting_tasks),
-            files=FileCalls(self._worker, context, self._record_file_event),
-            record_event=self._record_event,
-        )
+        self._stats = StatsReader(self._runtime)
         self._usage = UsageRecorder(self._runtime, self._worker.controllers, options.state_dir / "usage")
-        self._calls = NodeCallHandler(
-            serves_routes=self._ingress.serves,
-            usage=self._usage,
-            transfers=lambda: pulls.transfers | peers.transfers,
-            doctor=self._doctor,
-            network=self._network_link,
-            node=self._node,
-            images=self._images,
-            volumes=self._volumes,
-            stats=self._stats,
-            images_in_use=in_use.images,
-            volume_users=in_use.volume_users,
-            snapshots=self._snapshots,
-            tasks=in_use.containers,
-            wait_for_removals=self._containers.wait_for_removals,
-        )
+        self._relay = self._create_relay(context)
+        self._calls = self._create_call_handler()
+        description = describe_node(membership.hostname or options.hostname, membership.data_path_address)
+        known_node = objects.Node(id=membership.node_id, description=description)
         self.local_view: LocalView = LocalView(
             known_node,
             self._worker.controllers,
@@ -291,18 +176,7 @@ class Agent:
             node_id=membership.node_id,
             managers=self._managers,
             dial=dial,
-            describe=lambda: describe_node(
-                options.hostname,
-                data_path,
-                options.deny,
-                self._data_path.local_node.key,
-                options.generic_resources,
-                former_policies=options.former_policies,
-                page_port=options.page.address.port if options.page.address else 0,
-                problems=self._health.problems,
-                route_problem=self._ingress.problem,
-                cdi=self._preparer.cdi.catalogue,
-            ),
+            describe=self._describe,
             reporter=self._reporter,
             worker=self._worker,
             calls=self._calls,
@@ -311,6 +185,174 @@ class Agent:
             applied=self._network.applied,
             traffic=self._traffic,
             cpu=CpuMeter(self._runtime),
+        )
+
+    def _open_stores(self) -> None:
+        # `ImageGarbageCollector` cleans up the store later.
+        self._images = ImageStore(self._options.state_dir / "images", sweep=False)
+        self._uploads = self._options.state_dir / "uploads"
+        files.remove_tree(self._uploads)  # Left over from interrupted uploads.
+        self._snapshots = Snapshots(self._options.state_dir / "snapshots")
+        self._volumes = VolumeStore(self._options.state_dir / "volumes")
+        self._containers = KeptContainers(self._options.state_dir / "containers")
+        self._mount_points = MountPoints(self._options.run_dir / "mounts")
+        self._in_use = InUse(self._node, lambda: self._worker, self._containers, self._mount_points)
+        self._records = TaskRecords(self._options.run_dir / "tasks")
+        self._reporter = StatusReporter()
+
+    def _create_links(self) -> None:
+        runtime_socket = self._options.runtime_root / "runtime.sock"
+        network_socket = self._options.network_root / "network.sock"
+        self._runtime_link = PacketLink("runtime", runtime_socket, max_request_bytes=runtime_names.MAX_MESSAGE_BYTES)
+        self._network_link = PacketLink("network", network_socket, max_request_bytes=network_limits.MAX_MESSAGE_BYTES)
+        self._runtime = Runtime(self._runtime_link, self._record_event)
+        self._health = NodeHealth(
+            self._runtime_link, self._network_link, self._options.state_dir, self._options.run_dir
+        )
+
+    def _create_network(self) -> None:
+        if self._options.is_rootless:
+            local_node = LocalNode(self._membership.node_id)
+        else:
+            local_node = LocalNode.on_this_host(self._membership.node_id, self._data_path_address)
+        self._network = NetworkSync(
+            self._network_link,
+            local_node,
+            lambda: [*self._in_use.attached_tasks(), *self._doctor.task_ids],
+            forwarded=self._options.is_rootless,
+        )
+        self._ingress = Ingress(
+            HaproxyProcess(
+                self._options.ingress_dir,
+                lambda run: self._network_link.call(protocol.OP_HAPROXY, {"run": run}),
+                HaproxyOptions(
+                    find=refuse_rootless if self._options.is_rootless else find_haproxy,
+                    local_clients=self._options.local_clients,
+                ),
+            ),
+            self._assigned_objects,
+            self._network.routes,
+        )
+        self._network.on_flushed = self._ingress.apply
+        self._traffic = TrafficCounter(self._ingress, self._assigned_objects)
+        fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
+        self._data_path = DataPath(local_node, self._network.peers, self._data_path_changed, fetch_key)
+        self._doctor: NetworkDoctor = NetworkDoctor(
+            self._network_link,
+            lambda: self._data_path.local_node,
+            self._assigned_objects,
+            self._in_use.attached_tasks,
+            self._options.namespaces_dir,
+        )
+
+    def _create_image_jobs(self) -> None:
+        workers = self._image_workers = ImageWorkers(self._options.state_dir, self._options.run_dir)
+        self._pulls = ImagePulls(workers, self._images.root)
+        self._peers = ImagePeers(self._membership.node_id, self._images, workers, self._uploads, self._channel)
+        callback_socket = self._options.runtime_root / CALLBACK_SOCKET
+        self._build_callbacks = BuildCallbacks(self._membership.node_id, callback_socket, self._channel)
+        self._builds = BuildServer(
+            workers,
+            images=self._images.root,
+            runtime_socket=self._runtime_link.path,
+            network_socket=self._network_link.path,
+            host_gateway=self._membership.host,
+            path=self._options.manager_socket.with_name(SOCKET_NAME),
+            callback_socket=callback_socket,
+            denied=self._options.deny,
+            overlay_port=lambda: self._records.policy.data_path_port,
+            quota_group=lambda team: group_of(self._records.policy.teams, team),
+        )
+        self._collection = ImageGarbageCollector(
+            self._membership.node_id,
+            self._images,
+            self._in_use.images,
+            self._channel,
+            marks=self._options.image_gc,
+            secrets_dir=self._options.runtime_root,
+        )
+
+    def _create_task_context(self, gateway: GatewayActivator) -> TaskContext:
+        assigned = self._assigned_objects
+        images = TaskImages(self._images, self._containers, assigned, self._pulls.pull, self._peers.fetch)
+        daemon_dirs = (str(self._options.state_dir), str(self._options.run_dir))
+        policy = TaskPolicy(self._node, self._records, self._options.deny, daemon_dirs, self._options.userns)
+        storage = TaskStorage(
+            node=self._node,
+            assigned=assigned,
+            snapshots=self._snapshots,
+            volumes=self._volumes,
+            containers=self._containers,
+            mount_points=self._mount_points,
+            volume_users=self._in_use.volume_users,
+            log_dir=self._options.state_dir / "logs",
+        )
+        mounter = TaskMounter(
+            node=self._node,
+            images=images,
+            snapshots=self._snapshots,
+            mount_points=self._mount_points,
+            policy=policy,
+            runtime=self._runtime,
+        )
+        self._preparer = TaskPreparer(
+            node=self._node,
+            assigned=assigned,
+            images=images,
+            networks=TaskNetworks(self._network_link, self._network.attach, assigned, self._options.namespaces_dir),
+            storage=storage,
+            mounter=mounter,
+            policy=policy,
+            records=self._records,
+            sockets=TaskSockets(gateway, self._records.directory),
+            # A rootless node cannot create devices, or tell root's files from those of other users.
+            cdi=CdiSpecifications(() if self._options.is_rootless else self._options.cdi_dirs),
+            host_gateway=self._membership.host,
+        )
+        return TaskContext(
+            node_id=self._membership.node_id,
+            runtime=self._runtime,
+            preparer=self._preparer,
+            storage=storage,
+            records=self._records,
+            finished_jobs=FinishedJobs(self._options.state_dir / "finished-jobs"),
+            report=self._report,
+            open_layers=self._containers.open_layers,
+        )
+
+    def _create_relay(self, context: TaskContext) -> RelayServer:
+        controllers = self._worker.controllers
+        file_calls = FileCalls(self._worker, context, self._record_file_event)
+        return RelayServer(
+            node_id=self._membership.node_id,
+            logs=LogStreams(self._node, context.storage, controllers),
+            images=ImageStreams(
+                node=self._node,
+                images=self._images,
+                scratch=self._uploads,
+                workers=self._image_workers,
+                peers=self._peers,
+                collection=self._collection,
+                files=file_calls,
+            ),
+            builds=self._builds,
+            volumes=VolumeTransfers(self._volumes, self._in_use.mounting_tasks),
+            containers=ContainerCalls(self._runtime_link.path, controllers, file_calls, self._record_event),
+        )
+
+    def _create_call_handler(self) -> NodeCallHandler:
+        return NodeCallHandler(
+            images=ImageCalls(
+                node=self._node, store=self._images, in_use=self._in_use, pulls=self._pulls, peers=self._peers
+            ),
+            volumes=VolumeCalls(self._node, self._volumes, self._in_use),
+            disk=DiskMeter(self._images, self._snapshots, self._volumes, self._in_use),
+            stats=self._stats,
+            usage=self._usage,
+            doctor=self._doctor,
+            network=self._network_link,
+            ingress=self._ingress,
+            containers=self._containers,
         )
 
     @property
@@ -355,7 +397,7 @@ class Agent:
                     )
                     group.create_task(forwarder.run())
                 group.create_task(self._run_session())
-                group.create_task(RefusalReporter(self._membership.node_id, lambda: self._session.channel).run())
+                group.create_task(RefusalReporter(self._membership.node_id, self._channel).run())
                 group.create_task(self._builds.run())
                 group.create_task(self._build_callbacks.run())
                 group.create_task(self._collection.run())
@@ -480,6 +522,24 @@ class Agent:
     def _node(self) -> NodeFacts:
         """Returns the node as the cluster knows it, which may be by another name than the host's."""
         return NodeFacts.of(self.local_view.node)
+
+    def _describe(self) -> objects.NodeDescription:
+        options = self._options
+        return describe_node(
+            options.hostname,
+            self._data_path_address,
+            options.deny,
+            self._data_path.local_node.key,
+            options.generic_resources,
+            former_policies=options.former_policies,
+            page_port=options.page.address.port if options.page.address else 0,
+            problems=self._health.problems,
+            route_problem=self._ingress.problem,
+            cdi=self._preparer.cdi.catalogue,
+        )
+
+    def _channel(self) -> grpc.aio.Channel | None:
+        return self._session.channel
 
     def _assigned_objects(self) -> AssignedObjects:
         return self._worker.assigned

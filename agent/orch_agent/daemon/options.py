@@ -70,6 +70,11 @@ class DaemonOptions:
     page: PageOptions = field(default_factory=PageOptions)
 
     @property
+    def is_rootless(self) -> bool:
+        """Whether the daemon runs inside the namespaces of an ordinary user."""
+        return self.slirp_socket is not None
+
+    @property
     def runtime_root(self) -> Path:
         """The directory of the keeper and the supervisor."""
         return self.run_dir / "runtime"
@@ -78,6 +83,11 @@ class DaemonOptions:
     def network_root(self) -> Path:
         """The directory of the network process."""
         return self.run_dir / "network"
+
+    @property
+    def namespaces_dir(self) -> Path:
+        """The directory in which the network process mounts network namespaces."""
+        return self.network_root / "netns"
 
     @property
     def ingress_dir(self) -> Path:

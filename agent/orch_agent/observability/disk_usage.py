@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from orch_agent.volumes.store import VolumeStore
+from orch_agent.worker.in_use import InUse
 from orch_builder.cache.build_cache import BuildCache
 from orch_images import files
 from orch_images.layers.snapshots import Snapshots
@@ -13,6 +14,29 @@ from orch_images.store import ImageStore
 from orch_proto import node_pb2 as calls
 
 _BLOCK_BYTES = 512  # The unit of st_blocks on every file system; see stat(2).
+
+
+class DiskMeter:
+    """Measures the node's stores for ``system df``."""
+
+    def __init__(self, images: ImageStore, snapshots: Snapshots, volumes: VolumeStore, in_use: InUse) -> None:
+        self._images = images
+        self._snapshots = snapshots
+        self._volumes = volumes
+        self._in_use = in_use
+
+    def measure(self, call: calls.DiskUsageCall) -> list[calls.DiskUsage]:
+        """Returns the requested categories. Blocks."""
+        if call.only_containers:
+            return [container_usage(self._snapshots, self._in_use.containers())]
+        return disk_usage(
+            self._images,
+            self._snapshots,
+            self._volumes,
+            images_in_use=self._in_use.images(),
+            volumes_in_use={volume.name for volume in self._volumes.list() if self._in_use.volume_users(volume.name)},
+            running=self._in_use.containers(),
+        )
 
 
 def disk_usage(

@@ -12,6 +12,7 @@ from orch_agent.task.open_layers import OpenLayers
 from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
+from orch_agent.task.storage import TaskStorage
 from orch_proto import types_pb2 as types
 
 
@@ -22,6 +23,7 @@ class TaskContext:
     node_id: str
     runtime: Runtime
     preparer: TaskPreparer
+    storage: TaskStorage
     records: TaskRecords
     finished_jobs: FinishedJobs
     report: Callable[[str, types.TaskStatus], None]

@@ -479,7 +479,7 @@ class TaskController:
         self.status.error = str(failure)
         self.status.reason = failure.reason
         if failed:
-            self.status.output = last_output(self._context.preparer.log_path(container_key(self.task)))
+            self.status.output = last_output(self._context.storage.log_path(container_key(self.task)))
         self._finish(state, "failed" if failed else "rejected")
 
     def _finish(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:

@@ -22,13 +22,13 @@ class InUse:
         containers: KeptContainers,
         mount_points: MountPoints,
     ) -> None:
-        self._node, self._worker, self._containers, self.mount_points = node, worker, containers, mount_points
+        self._node, self._worker, self._containers, self._mount_points = node, worker, containers, mount_points
 
     def images(self) -> set[str]:
         """Returns the IDs of the images that containers and mounts need."""
         kept = {container.image_id for container in list(self._containers.records.values())}
         live = {each.image_id for each in list(self._worker().controllers.values()) if not each.is_cleaned_up}
-        return (self.mount_points.image_ids() | kept | live) - {""}
+        return (self._mount_points.image_ids() | kept | live) - {""}
 
     def containers(self) -> set[str]:
         """Returns the keys of the containers whose tasks have not been cleaned up."""

@@ -61,7 +61,7 @@ class Worker:
         self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
         self._context = context
-        self._preparer = context.preparer
+        self._storage = context.storage
         self._records = context.records
         self._reporter = reporter
         self._network = network
@@ -178,14 +178,14 @@ class Worker:
                 self._reporter.report(task_id, controller.status)
         self._retain_containers()
         known = {*self.assigned.tasks, *self.controllers}
-        self._group.create_task(asyncio.to_thread(self._preparer.sweep_logs, known))
+        self._group.create_task(asyncio.to_thread(self._storage.sweep_logs, known))
         self._group.create_task(asyncio.to_thread(self._context.finished_jobs.retain, known))
 
     def _retain_containers(self) -> None:
         """Removes the files of standalone containers that have no task left. Only a leader can tell."""
         if self._assignments.result:
             local = (controller.task for task_id, controller in self.controllers.items() if task_id in self._local)
-            self._preparer.retain_containers(local, self._group)
+            self._storage.retain_containers(local, self._group)
 
     def _start(self, controller: TaskController) -> None:
         task_id = controller.task.id
@@ -247,7 +247,7 @@ class Worker:
     def _remove_files(self, task_id: str) -> None:
         self._records.forget(task_id)
         self._context.finished_jobs.discard(task_id)
-        self._preparer.forget(task_id)
+        self._storage.forget(task_id)
 
     # ---- without a leader --------------------------------------------------------------------------
 
@@ -412,8 +412,8 @@ class Worker:
         for container_id in containers:
             if step_containers.is_abandoned(container_id) or container_id.startswith(STAND_IN_PREFIX):
                 await self._context.runtime.delete_now(container_id)
-        await asyncio.to_thread(self._preparer.sweep, set(self.controllers))
-        self._group.create_task(self._preparer.sweep_mounts(self.controllers))
+        await asyncio.to_thread(self._storage.sweep, set(self.controllers))
+        self._group.create_task(self._storage.sweep_mounts(self.controllers))
 
     def _adopt(self, record: TaskRecord, existing: ContainerView | None) -> None:
         if existing is not None and existing.is_starting:

@@ -19,6 +19,7 @@ from orch_agent.task.health import HealthPlan
 from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
+from orch_agent.task.storage import TaskStorage
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.plan import OverlayRootfs
@@ -168,6 +169,7 @@ def make_harness(
         node_id="n1",
         runtime=cast("Runtime", runtime),
         preparer=cast("TaskPreparer", preparer),
+        storage=cast("TaskStorage", preparer),
         records=records,
         finished_jobs=FinishedJobs(directory.parent / "finished-jobs"),
         report=lambda _task_id, status: reported.append(status),

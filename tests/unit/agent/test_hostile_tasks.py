@@ -16,7 +16,7 @@ from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
 from orch_agent.image_jobs.messages import JobResult
 from orch_agent.session.client import SessionClient
-from orch_agent.session.relay import RelayServer
+from orch_agent.session.image_streams import ImageStreams
 from orch_agent.task import log_reader
 from orch_agent.task.setup.templates import FileRenderer
 from orch_agent.volumes.store import VolumeStore
@@ -107,7 +107,7 @@ def test_loaded_images_are_read_outside_the_event_loop() -> None:
         return image
 
     relay = Mock(_images=Mock(resolve=resolve), _node=lambda: NodeFacts("n", "n"))
-    asyncio.run(RelayServer._forward_job_output(relay, AsyncMock(), JobResult([("i", ())])))
+    asyncio.run(ImageStreams._forward_job_output(relay, AsyncMock(), JobResult([("i", ())])))
     assert threads != [threading.current_thread()]
 
 

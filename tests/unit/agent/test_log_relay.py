@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import grpc
 
+from orch_agent.session.log_streams import LogStreams
 from orch_agent.session.relay import RelayServer
 from orch_proto.dispatcher_pb2 import RelayDown
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server
@@ -35,14 +36,12 @@ def serve_logs(
 
     async def talk() -> None:
         nothing = cast("Any", None)
-        relay = RelayServer(
-            record_event=lambda *_: None,
+        logs = LogStreams(
             node=cast("Any", lambda: SimpleNamespace(id="n", hostname="one")),
-            preparer=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
+            storage=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
             controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},
-            images=nothing, scratch=directory, runtime_socket=directory, workers=nothing, builds=nothing, peers=nothing,
-            collection=nothing, volumes=nothing, files=nothing,
-        )  # fmt: skip
+        )
+        relay = RelayServer(node_id="n", logs=logs, images=nothing, builds=nothing, volumes=nothing, containers=nothing)
         server = grpc.aio.server()
         add_RelayServicer_to_server(Manager(), server)
         server.add_insecure_port(f"unix:{directory}/manager")

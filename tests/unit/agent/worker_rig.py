@@ -15,6 +15,7 @@ from orch_agent.task.context import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
+from orch_agent.task.storage import TaskStorage
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -119,6 +120,7 @@ def make_node(directory: Path, group: TaskGroup, runtime: ScriptedNode) -> Node:
         node_id="n1",
         runtime=cast("Runtime", runtime),
         preparer=cast("TaskPreparer", preparer),
+        storage=cast("TaskStorage", preparer),
         records=records,
         finished_jobs=FinishedJobs(directory.parent / "finished-jobs"),
         report=reporter.report,

@@ -1,0 +1,119 @@
+"""Answers the short calls about this node's volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from orch_agent.session.image_calls import unix_ms
+from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.worker.in_use import InUse
+from orch_images.files import tree_bytes
+from orch_model.prune_filters import is_selected
+from orch_model.templates.placeholders import NodeFacts
+from orch_model.volumes.anonymous import creator_key, is_anonymous_of
+from orch_model.volumes.drivers import ANONYMOUS_LABEL
+from orch_proto import node_pb2 as calls
+
+
+class VolumeCalls:
+    """Lists, creates and removes volumes for clients."""
+
+    def __init__(self, node: Callable[[], NodeFacts], store: VolumeStore, in_use: InUse) -> None:
+        self._node = node
+        self._store = store
+        self._in_use = in_use
+
+    def answer(self, call: calls.NodeCall, result: calls.NodeCallResult) -> None:
+        """Runs a call about volumes and fills in its result. Blocks on the disk."""
+        match call.WhichOneof("call"):
+            case "volume_list":
+                result.volume_list.CopyFrom(self._list(call.volume_list))
+            case "volume_create":
+                result.volume_create.CopyFrom(self._create(call.volume_create))
+            case "volume_prune":
+                result.volume_prune.CopyFrom(self._prune(call.volume_prune))
+            case "volume_supersede":
+                note = call.volume_supersede
+                self._store.supersede(note.name, note.below, is_kept=note.is_kept)
+            case "volume_remove":
+                self._remove(call.volume_remove)
+                result.volume_remove.SetInParent()
+
+    def _list(self, call: calls.VolumeListCall) -> calls.VolumeListResult:
+        """Returns all volumes, or the one that the call names."""
+        selected = (volume for volume in self._store.list(call.name) if call.name in ("", volume.name))
+        volumes = [self._local_volume(volume) for volume in selected]
+        if call.sizes:
+            for volume in volumes:
+                volume.size_bytes = tree_bytes(Path(volume.mountpoint))
+        return calls.VolumeListResult(volumes=volumes, removed=self._store.noted_removals())
+
+    def _create(self, call: calls.VolumeCreateCall) -> calls.LocalVolume:
+        """Creates a volume, unless it exists."""
+        if call.options:
+            raise VolumeError(f"cannot create volume {call.name}: the cluster stores driver options; use a manager")
+        if call.is_expected:  # an empty volume would hide that the data is lost
+            self._store.require(call.name, None, self._node().hostname)
+        return self._local_volume(self._store.ensure(call.name, labels=call.labels))
+
+    def _prune(self, call: calls.VolumePruneCall) -> calls.VolumePruneResult:
+        """Removes the selected volumes that nothing uses."""
+        pruned = calls.VolumePruneResult()
+        for volume in self._store.list():
+            if _is_prunable(volume, call) and not self._in_use.volume_users(volume.name):
+                size_bytes = tree_bytes(Path(volume.path))
+                with suppress(VolumeInUse, VolumeNotFound):
+                    self._store.remove(volume.name, users=self._in_use.volume_users)
+                    pruned.deleted.append(volume.name)
+                    pruned.freed_bytes += size_bytes
+        self._store.on_event("prune", "", {"reclaimed": str(pruned.freed_bytes)})
+        return pruned
+
+    def _remove(self, call: calls.VolumeRemoveCall) -> None:
+        """Removes a volume that nothing uses."""
+        self._check_owner(call)
+        self._store.remove(call.name, users=self._in_use.volume_users, even_if_kept=call.names_copy)
+        if call.is_local:  # no manager knows of this removal yet
+            self._store.note_removal(call.name)
+
+    def _check_owner(self, call: calls.VolumeRemoveCall) -> None:
+        if not call.team:
+            return
+        with suppress(VolumeNotFound):  # the answer must not reveal another stack's volume
+            if is_anonymous_of(call.team, call.name, self._store.inspect(call.name).labels):
+                return
+        raise VolumeNotFound(f"volume {call.name} is not among the anonymous volumes of your containers")
+
+    def _local_volume(self, volume: Volume) -> calls.LocalVolume:
+        return calls.LocalVolume(
+            name=volume.name,
+            driver="local",
+            labels=dict(volume.labels),
+            created_at_unix_ms=unix_ms(volume.created),
+            mountpoint=volume.path,
+            damage=volume.damage,
+            node_id=self._node().id,
+            node_hostname=self._node().hostname,
+            used_by=self._in_use.volume_users(volume.name),
+            is_empty=self._store.is_empty(volume.name),
+            superseded_below=self._store.superseded_below(volume.name),
+            is_kept=self._store.is_kept(volume.name),
+        )
+
+
+def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
+    is_anonymous = ANONYMOUS_LABEL in volume.labels or bool(creator_key(volume.name))
+    if not is_anonymous and not call.all:
+        return False
+    if call.team and not is_anonymous_of(call.team, volume.name, volume.labels):
+        return False
+    if volume.damage:
+        return False  # the lost labels might have excluded the volume from pruning
+    if not is_selected(call.filter, volume.labels, unix_ms(volume.created)):
+        return False
+    if any(fnmatchcase(volume.name, pattern) for pattern in call.keep):
+        return False
+    return not call.only or any(fnmatchcase(volume.name, pattern) for pattern in call.only)

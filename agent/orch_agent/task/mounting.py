@@ -1,0 +1,107 @@
+"""Mounts the file systems that a task needs on the node before its container exists."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
+from orch_agent.runtime import Runtime
+from orch_agent.task.images import TaskImages
+from orch_agent.task.policy import TaskPolicy
+from orch_agent.task.setup import mounts
+from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.store import VolumeError
+from orch_images.layers.snapshots import Snapshots
+from orch_images.model import ImageInfo
+from orch_model.images.image_mounts import image_mounts, mounted_image
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, container_key
+from orch_model.volumes.drivers import file_system_of
+from orch_proto import objects_pb2 as objects
+from orch_proto import types_pb2 as types
+from orch_support import loggers
+
+log = loggers.get("task")
+
+
+class TaskMounter:
+    """Mounts images, volumes with driver options, and writable layers of a fixed size."""
+
+    def __init__(
+        self,
+        *,
+        node: Callable[[], NodeFacts],
+        images: TaskImages,
+        snapshots: Snapshots,
+        mount_points: MountPoints,
+        policy: TaskPolicy,
+        runtime: Runtime,
+    ) -> None:
+        self._node = node
+        self._images = images
+        self._snapshots = snapshots
+        self._mount_points = mount_points
+        self._policy = policy
+        self._runtime = runtime
+
+    async def mount(self, task: objects.Task, image: ImageInfo) -> dict[str, Path]:
+        """Returns the mount points by their targets in the container. Raises `TaskFailure`."""
+        mounted = await self._mount_images(task)
+        mounted |= await self._mount_volumes(task, image)
+        mounted |= await self._mount_layer(task)
+        return mounted
+
+    async def unmount(self, task: objects.Task) -> None:
+        """Undoes `mount`."""
+        if task.spec.container.mounts or task.spec.container.storage_size_bytes:
+            await self._mount_points.release(lambda task_id: task_id == task.id)
+
+    async def _mount_images(self, task: objects.Task) -> dict[str, Path]:
+        """Fetches and mounts the images of a task's image mounts; returns their mount points by target."""
+        mounted = {}
+        for mount in image_mounts(task.spec.container):
+            holder = objects.Task(id=task.id, stack_id=task.stack_id)
+            holder.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
+            image = await self._images.ensure(holder, self._policy.check)
+            layers = await asyncio.to_thread(self._images.use, image)
+            try:
+                mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)
+                if mount.image.subpath:
+                    await self._mount_points.check_subpath(mounted[mount.target], mount.image.subpath)
+            except (VolumeError, OSError) as error:
+                raise TaskFailure(f"cannot mount image {mount.source}: {error}", types.FAILURE_REASON_MOUNT) from error
+        return mounted
+
+    async def _mount_volumes(self, task: objects.Task, image: ImageInfo) -> dict[str, Path]:
+        if not any(map(file_system_of, task.spec.container.mounts)):
+            return {}
+        await asyncio.to_thread(self._policy.check, task)
+        layers = await asyncio.to_thread(self._images.use, image)
+        try:
+            cgroups = await self._runtime.helper_cgroups(self._policy.quota_group(task))
+        except (LinkRefused, LinkLost) as error:
+            raise TaskFailure(f"cannot mount volumes: {error}", types.FAILURE_REASON_MOUNT) from error
+        return await mounts.mount_volumes(task, layers, node=self._node(), points=self._mount_points, cgroups=cgroups)
+
+    async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
+        """Mounts a file system of size `storage_opt.size` for the writable layer, which has the target "/".
+
+        If none is mounted, the size limit is enforced by monitoring the layer instead.
+        """
+        size_bytes = task.spec.container.storage_size_bytes
+        if not size_bytes:
+            return {}
+        key = container_key(task)
+        backing_file = self._snapshots.backing_file(key)
+        if self._snapshots.upper(key).exists():
+            return {}  # an earlier run has written to a plain directory
+        try:
+            return {"/": await self._mount_points.mount_layer(task, backing_file, size_bytes)}
+        except VolumeError as error:
+            if is_standalone(task) and backing_file.exists():  # it must not start without its files
+                message = f"cannot mount the container's files ({backing_file}): {error}"
+                raise TaskFailure(message, types.FAILURE_REASON_MOUNT) from error
+            log.warning("task.no_hard_disk_limit", task=task.id, why=str(error), instead="the layer is monitored")
+            return {}

@@ -1,0 +1,137 @@
+"""Decides how long the writable layers, logs and anonymous volumes of tasks stay on this node.
+
+A service's task loses its layer and anonymous volumes when it ends, and its log when it is no longer assigned.
+A standalone container keeps them all between its runs; see `kept_containers`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from pathlib import Path
+
+from orch_agent.assignments import AssignedObjects
+from orch_agent.task.kept_containers import KeptContainer, KeptContainers
+from orch_agent.task.orphans import check_not_orphaned, move_to_volume
+from orch_agent.task.setup import files
+from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.store import VolumeInUse, VolumeNotFound, VolumeStore
+from orch_images.layers.snapshots import Snapshots
+from orch_images.model import ImageInfo
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import NodeFacts, container_key, volumes_by_target
+from orch_model.volumes.anonymous import anonymous_prefix
+from orch_proto import objects_pb2 as objects
+from orch_support.cancellation import TaskGroup
+
+
+class TaskStorage:
+    """Finds and removes what tasks keep on disk.
+
+    Args:
+        node: returns this node.
+        assigned: returns the current assignments.
+        snapshots, volumes, containers, mount_points: the node's stores.
+        volume_users: returns the tasks and containers that use a volume.
+        log_dir: the directory for container logs.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: Callable[[], NodeFacts],
+        assigned: Callable[[], AssignedObjects],
+        snapshots: Snapshots,
+        volumes: VolumeStore,
+        containers: KeptContainers,
+        mount_points: MountPoints,
+        volume_users: Callable[[str], list[str]],
+        log_dir: Path,
+    ) -> None:
+        self._node = node
+        self._assigned = assigned
+        self.snapshots = snapshots
+        self.volumes = volumes
+        self.containers = containers
+        self._mount_points = mount_points
+        self._volume_users = volume_users
+        self._log_dir = log_dir
+
+    def log_path(self, key: str) -> Path:
+        """Returns the path of the current log file for a `container_key`, or for the ID of an assigned task."""
+        task = self._assigned().tasks.get(key)
+        return self._log_dir / (container_key(task) if task else key) / "container.log"
+
+    def writable_layer(self, task: objects.Task) -> Path:
+        """Returns the directory of a prepared task's writable layer."""
+        upper = self.snapshots.upper(container_key(task))
+        if upper.exists():
+            return upper
+        # A layer of a fixed size is on a file system of its own.
+        return self._mount_points.layer_point(container_key(task)) / upper.name
+
+    async def keep(self, task: objects.Task, image: ImageInfo) -> None:
+        """Records a standalone container, so that its files outlive this run. Raises `TaskFailure`."""
+        key = container_key(task)
+        if key not in self.containers.records:
+            await asyncio.to_thread(check_not_orphaned, key, self.volumes)
+        volumes = sorted(volumes_by_target(task, image.config.volumes, self._node()).values())
+        before = self.containers.records.get(key)
+        assigned_in = before.assigned_in if before else self._assigned_in()
+        kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove, assigned_in)
+        await self.containers.save(key, kept)
+
+    def release(self, task: objects.Task) -> None:
+        """Removes the writable layer and the anonymous volumes of a service's finished task. Blocks."""
+        if not is_standalone(task):
+            self.snapshots.remove(task.id)
+            # A container may have them through --volumes-from.
+            self._remove_anonymous_volumes(task.id, lambda volume: list(self.containers.users(volume)))
+
+    def retain_containers(self, local: Iterable[objects.Task], group: TaskGroup) -> None:
+        """Starts removing the standalone containers that have neither an assigned task nor one among `local`."""
+        if self.containers.records:
+            keys, assigned_in = set(map(container_key, self._assigned().tasks.values())), self._assigned_in()
+            self.containers.note_assigned(keys, assigned_in, group)
+            delete = partial(self._delete_container, assigned_in)
+            self.containers.retain(keys.union(map(container_key, local)), group, delete)
+
+    def _assigned_in(self) -> str:
+        return f"{self._node().id}/{self._assigned().leadership_id}"
+
+    async def sweep_mounts(self, live: Collection[str]) -> None:
+        """Removes the mounts that a previous agent left behind for deleted tasks. `live` may grow while this runs."""
+        await self._mount_points.release(lambda task_id: task_id not in live)
+
+    def sweep(self, live: Collection[str]) -> None:
+        """Removes the root file systems of tasks that are not alive. Those of standalone containers stay."""
+        self.snapshots.sweep({*live, *self.containers.records})
+
+    def sweep_logs(self, known: Collection[str]) -> None:
+        """Removes the logs of tasks that the leader no longer knows."""
+        if self._log_dir.exists():
+            for directory in self._log_dir.iterdir():
+                if directory.name not in known and directory.name not in self.containers.records:
+                    files.remove_task_files(directory)
+
+    def forget(self, task_id: str) -> None:
+        """Removes the log of a task that is no longer assigned."""
+        files.remove_task_files(self._log_dir / task_id)
+
+    def _delete_container(self, assigned_in: str, key: str, container: KeptContainer) -> None:
+        if container.assigned_in != assigned_in:
+            # This leader has never assigned the container, so it may come from a backup that lacks it.
+            parts = {"layer": self.snapshots.upper(key).parent, "log": self._log_dir / key}
+            move_to_volume(key, container.name, parts, self.volumes)
+            return
+        self.snapshots.remove(key)
+        self.forget(key)
+        if container.auto_remove:
+            self._remove_anonymous_volumes(key, self._volume_users)
+
+    def _remove_anonymous_volumes(self, key: str, users: Callable[[str], list[str]]) -> None:
+        for name in self.volumes.names(anonymous_prefix(key)):
+            with contextlib.suppress(VolumeNotFound, VolumeInUse):
+                self.volumes.remove(name, users=users)
