@@ -17,6 +17,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from msgspec import structs
+
 from orch_agent.daemon import certificate_renewal
 from orch_agent.daemon.address_change import AddressTracker
 from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
@@ -200,7 +202,7 @@ class Orchd:
             identity = joined.identity
             if previous is not None:
                 # A node that joined after the backup was taken is unknown to the restored cluster, so it gets a new ID.
-                membership = replace(
+                membership = structs.replace(
                     previous.membership, node_id=identity.name, cluster_id=identity.cluster_id, managers=joined.managers
                 )
                 await previous.stop()
@@ -209,12 +211,12 @@ class Orchd:
             else:
                 self._archive_manager_state()
                 initial = addresses.membership(identity.name, identity.cluster_id)
-                membership = replace(initial, managers=joined.managers)
+                membership = structs.replace(initial, managers=joined.managers)
             if previous is None or identity.name != previous.membership.node_id:
                 # The cluster has no record of this host's volumes, and may have replaced them while it was away.
                 await asyncio.to_thread(lambda: VolumeStore(self._options.state_dir / "volumes").keep_all())
             if cert_file := request.datastore_cert_file:
-                membership = replace(
+                membership = structs.replace(
                     membership, datastore_cert_file=cert_file, datastore_key_file=request.datastore_key_file
                 )
             self._identities.save(identity)

@@ -7,11 +7,12 @@ Host names are left unchanged, as are addresses that were never assigned to an i
 from __future__ import annotations
 
 import contextlib
-import json
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
+
+import msgspec
 
 from orch_agent.host.membership import NodeMembership
 from orch_kernel import KernelError
@@ -25,8 +26,7 @@ log = loggers.get("network")
 Interfaces = Mapping[str, Sequence[str]]
 
 
-@dataclass(frozen=True, slots=True)
-class JoinAddress:
+class JoinAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An address that the node joined with, and the interface it was assigned to."""
 
     address: str
@@ -77,7 +77,7 @@ class AddressTracker:
         hosts |= {use: choose_address(hosts[use], origin, interfaces) for use, origin in origins.items()}
         self._replacements = {origin.address: hosts[use] for use, origin in origins.items()}
         old, new = membership.advertise_address, str(replace(advertise, host=hosts["advertise"]))
-        return replace(
+        return msgspec.structs.replace(
             membership,
             advertise_address=new,
             listen_address=str(replace(listen, host=hosts["listen"])),
@@ -95,18 +95,22 @@ class AddressTracker:
         self._path.unlink(missing_ok=True)
 
     def _origins(self, hosts: Mapping[str, str], interfaces: Interfaces) -> dict[str, JoinAddress]:
-        saved: dict[str, JoinAddress] = {}
-        # A missing or damaged record is rebuilt from the current addresses.
-        with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
-            record = json.loads(self._path.read_bytes())
-            loaded = {use: JoinAddress(**record[use]) for use in hosts if use in record}
-            saved = {use: origin for use, origin in loaded.items() if not ip_address(origin.address).is_unspecified}
-        origins = saved | {
-            use: JoinAddress(saved[use].address if use in saved else host, name)
-            for use, host in hosts.items()
-            if (name := _interface_of(host, interfaces))
-        }
+        """Returns the original address of each use, and records the interface that has its current one."""
+        saved = self._load(hosts)
+        origins = dict(saved)
+        for use, host in hosts.items():
+            if interface := _interface_of(host, interfaces):
+                original = saved[use].address if use in saved else host
+                origins[use] = JoinAddress(original, interface)
         if origins != saved:
             with contextlib.suppress(OSError):  # A full disk must not hide a change.
-                write_file(self._path, json.dumps(origins, default=asdict).encode())
+                write_file(self._path, msgspec.json.encode(origins))
         return origins
+
+    def _load(self, uses: Iterable[str]) -> dict[str, JoinAddress]:
+        try:
+            saved = msgspec.json.decode(self._path.read_bytes(), type=dict[str, JoinAddress])
+            known = [use for use in uses if use in saved]
+            return {use: saved[use] for use in known if not ip_address(saved[use].address).is_unspecified}
+        except (FileNotFoundError, ValueError, msgspec.DecodeError):
+            return {}  # It is rebuilt from the current addresses.

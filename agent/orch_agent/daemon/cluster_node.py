@@ -10,10 +10,10 @@ import asyncio
 import contextlib
 import shutil
 import subprocess
-from dataclasses import replace
 from pathlib import Path
 
 import grpc
+from msgspec.structs import replace
 
 from orch_agent.daemon.agent import Agent
 from orch_agent.daemon.certificate_renewal import CertificateRenewer

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from orch_agent.daemon.addresses import NodeAddresses
 from orch_agent.daemon.manager_process import UNLOCK_KEY_FILE

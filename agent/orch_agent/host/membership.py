@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass
 from pathlib import Path
+
+import msgspec
 
 from orch_model.ids import new_id
 from orch_rpc.addresses import parse_address
@@ -13,8 +13,7 @@ from orch_rpc.identity import RESTORE_OR_LEAVE, IdentityStore
 from orch_support.state_files import remove_file, write_file
 
 
-@dataclass(frozen=True, slots=True)
-class NodeMembership:
+class NodeMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A node's cluster membership. The role is not stored here: it comes from the certificate."""
 
     #: This node's ID.
@@ -54,12 +53,11 @@ class NodeStateFile:
             FailedPrecondition: the file is damaged.
         """
         try:
-            fields = json.loads(self._path.read_bytes())
-            membership = NodeMembership(**{**fields, "managers": tuple(str(address) for address in fields["managers"])})
+            membership = msgspec.json.decode(self._path.read_bytes(), type=NodeMembership)
             parse_address(membership.advertise_address)
         except FileNotFoundError:
             return None
-        except (OSError, TypeError, ValueError, KeyError, AttributeError, InvalidArgument) as error:
+        except (OSError, ValueError, msgspec.DecodeError, InvalidArgument) as error:
             raise FailedPrecondition(
                 f"cannot read {self._path}", f"it is damaged ({error})", RESTORE_OR_LEAVE
             ) from error
@@ -82,7 +80,7 @@ class NodeStateFile:
 
     def save(self, membership: NodeMembership) -> None:
         """Writes the membership so that it survives power loss."""
-        write_file(self._path, json.dumps(asdict(membership)).encode())
+        write_file(self._path, msgspec.json.encode(membership))
 
     def forget(self) -> None:
         """Deletes the membership."""

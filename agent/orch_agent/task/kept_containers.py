@@ -7,13 +7,14 @@ image and its volumes before any leader responds. See docs/decisions/0079-contai
 from __future__ import annotations
 
 import asyncio
-import json
 import threading
 from collections.abc import Callable, Collection
-from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from orch_agent.client_threads import run_for_client
 from orch_agent.faults import FaultBoundary
@@ -26,14 +27,13 @@ from orch_support.state_files import write_file
 _REMOVAL_WAIT_S: Final = 3.0
 
 
-@dataclass(frozen=True, slots=True)
-class KeptContainer:
+class KeptContainer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What a container needs from its node."""
 
     name: str
     #: The image below its writable layer. Empty if the record was damaged.
     image_id: str = ""
-    volumes: list[str] = field(default_factory=list)
+    volumes: list[str] = msgspec.field(default_factory=list)
     #: Its anonymous volumes go with it (``--rm``).
     auto_remove: bool = False
     #: The IDs of the node and of the leadership that last assigned it. Any other leader may just have forgotten it.
@@ -69,7 +69,7 @@ class KeptContainers:
                 self._on_disk.pop(key, None)
                 (self._root / key).unlink(missing_ok=True)
             elif container != self._on_disk.get(key):
-                write_file(self._root / key, json.dumps(asdict(container)).encode())
+                write_file(self._root / key, msgspec.json.encode(container))
                 self._on_disk[key] = container
 
     def users(self, volume: str) -> dict[str, str]:
@@ -127,7 +127,7 @@ class KeptContainers:
 
 def _read(path: Path) -> KeptContainer:
     try:
-        return KeptContainer(**json.loads(path.read_bytes()))
-    except (OSError, ValueError, TypeError):
+        return msgspec.json.decode(path.read_bytes(), type=KeptContainer)
+    except (OSError, ValueError, msgspec.DecodeError):
         report_damage(path, "the container keeps its files, but does not protect its image and volumes until it starts")
         return KeptContainer(path.name)

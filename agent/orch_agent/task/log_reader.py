@@ -15,6 +15,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO
 
+import msgspec
+
 from orch_agent.task.log_watcher import LogWatcher
 from orch_proto import defaults
 from orch_proto import node_pb2 as node_calls
@@ -45,25 +47,28 @@ class LogEntry:
     skipped: int = 0
 
 
+class _Record(msgspec.Struct):
+    """A line of a log file."""
+
+    log: str
+    stream: str
+    time: str
+
+
 def parse_record(raw: bytes) -> LogEntry | None:
     """Parses one line of a log file. Returns None if the line is truncated or malformed."""
     try:
-        fields = json.loads(raw)
-        text = fields["log"]
-        stream = fields["stream"]
-        time = fields["time"]
-    except (ValueError, KeyError, TypeError):
-        return None
-    match = _TIME.match(time) if isinstance(time, str) else None
-    if match is None or not isinstance(text, str) or not isinstance(stream, str):
-        return None
-    try:
+        # Output that is not UTF-8 is stored as lone surrogates, which msgspec's own parser refuses.
+        record = msgspec.convert(json.loads(raw), _Record)
+        match = _TIME.match(record.time)
+        if match is None:
+            return None
         seconds = int(datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp())
-        line = text.encode("utf-8", "surrogateescape")
-    except ValueError:
+        line = record.log.encode("utf-8", "surrogateescape")
+    except (ValueError, msgspec.ValidationError):
         return None
     nanoseconds = int((match[2] or "0").ljust(9, "0"))
-    return LogEntry(seconds * 1_000_000_000 + nanoseconds, stream, line)
+    return LogEntry(seconds * 1_000_000_000 + nanoseconds, record.stream, line)
 
 
 def log_files(path: Path) -> list[Path]:

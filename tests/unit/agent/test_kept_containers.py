@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from orch_agent.task import kept_containers
 from orch_agent.task.kept_containers import KeptContainer, KeptContainers
