@@ -29,7 +29,8 @@ class FaultBoundary:
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         if not isinstance(error, Exception):
             return False
-        if not _LOGGED.delay_s(self.object_id, now_s := time.monotonic()):
+        now_s = time.monotonic()
+        if not _LOGGED.delay_s(self.object_id, now_s):
             _LOGGED.charge(self.object_id, now_s)
             _log.exception("object.faulted", error, id=self.object_id)
         self._guard.raise_if_cancelled(error)

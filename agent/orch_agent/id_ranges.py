@@ -32,9 +32,12 @@ class IdShift:
 
     def to_host(self, inside: int) -> int:
         """Translates a container ID to a host ID. Unmapped IDs are treated as the container's `nobody`."""
-        return self.root + (inside if not self.root or 0 <= inside < RANGE_SIZE else _NOBODY)
+        return self.root + (inside if self._maps(inside) else _NOBODY)
 
     def to_container(self, host_id: int) -> int:
         """Returns the ID that the container sees."""
         inside = host_id - self.root
-        return inside if not self.root or 0 <= inside < RANGE_SIZE else _NOBODY
+        return inside if self._maps(inside) else _NOBODY
+
+    def _maps(self, inside: int) -> bool:
+        return not self.root or 0 <= inside < RANGE_SIZE

@@ -200,19 +200,20 @@ class Orchd:
                 availability=request.availability,
             )
             identity = joined.identity
+            has_new_id = previous is None or identity.name != previous.membership.node_id
             if previous is not None:
                 # A node that joined after the backup was taken is unknown to the restored cluster, so it gets a new ID.
                 membership = structs.replace(
                     previous.membership, node_id=identity.name, cluster_id=identity.cluster_id, managers=joined.managers
                 )
                 await previous.stop()
-                if identity.role is CertificateRole.WORKER or identity.name != previous.membership.node_id:
+                if identity.role is CertificateRole.WORKER or has_new_id:
                     self._archive_manager_state()
             else:
                 self._archive_manager_state()
                 initial = addresses.membership(identity.name, identity.cluster_id)
                 membership = structs.replace(initial, managers=joined.managers)
-            if previous is None or identity.name != previous.membership.node_id:
+            if has_new_id:
                 # The cluster has no record of this host's volumes, and may have replaced them while it was away.
                 await asyncio.to_thread(lambda: VolumeStore(self._options.state_dir / "volumes").keep_all())
             if cert_file := request.datastore_cert_file:
@@ -244,8 +245,10 @@ class Orchd:
                 self._forget_cluster()
                 return [*notes, "the cluster still lists this node: remove it on a manager with orch node rm --force"]
             member = self._require_member("cannot leave")
-            notes, is_last = [], False
-            if not force and member.manager is not None and member.manager.locked:
+            notes = []
+            is_last = False
+            is_locked = member.manager is not None and member.manager.locked
+            if is_locked and not force:
                 advice = "run orch cluster unlock first, or use --force to leave without notifying the other managers"
                 raise FailedPrecondition("cannot leave", "this node's manager is locked", advice)
             if member.is_manager:
@@ -395,11 +398,13 @@ class Orchd:
         stopping.add_done_callback(lambda _: changed.set())
         while not self._stopping.is_set():
             changed.clear()
-            member, is_busy = self._member, self._membership_change.locked()
+            member = self._member
+            is_busy = self._membership_change.locked()
             if member and not is_busy and self._address_tracker.updated(member.membership) != member.membership:
                 async with self._membership_change:
                     await member.stop()
                     await self._start_member(member.membership, ManagerStartup())
+            # A change during a join or a leave was skipped above, and no event will repeat it.
             await wait_for_event(changed, defaults.ADDRESS_CHECK_INTERVAL_MS / 1000 if is_busy else None)
         watching.cancel()
 
@@ -459,7 +464,8 @@ class Orchd:
 
 
 def _check_client_certificate(request: daemon.JoinClusterRequest) -> None:
-    what, files = "cannot join a cluster", (request.datastore_cert_file, request.datastore_key_file)
+    what = "cannot join a cluster"
+    files = (request.datastore_cert_file, request.datastore_key_file)
     if any(files) and not all(files):
         advice = "give both --datastore-certfile and --datastore-keyfile"
         raise InvalidArgument(what, "a client certificate and its key belong together", advice)

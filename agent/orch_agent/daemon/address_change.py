@@ -66,7 +66,8 @@ class AddressTracker:
 
     def updated(self, membership: NodeMembership) -> NodeMembership:
         """Returns the membership updated with the host's current addresses, if they can be determined."""
-        advertise, listen = parse_address(membership.advertise_address), parse_address(membership.listen_address)
+        advertise = parse_address(membership.advertise_address)
+        listen = parse_address(membership.listen_address)
         hosts = {"advertise": advertise.host, "listen": listen.host, "data_path": membership.data_path_address}
         try:
             interfaces = addresses_by_link()
@@ -76,7 +77,8 @@ class AddressTracker:
             return membership
         hosts |= {use: choose_address(hosts[use], origin, interfaces) for use, origin in origins.items()}
         self._replacements = {origin.address: hosts[use] for use, origin in origins.items()}
-        old, new = membership.advertise_address, str(replace(advertise, host=hosts["advertise"]))
+        old = membership.advertise_address
+        new = str(replace(advertise, host=hosts["advertise"]))
         return msgspec.structs.replace(
             membership,
             advertise_address=new,

@@ -52,7 +52,8 @@ def node_addresses(request: AddressRequest, *, advertise_default: str, listen_de
     requested = request.advertise_address or advertise_default
     if requested:
         advertise = parse_address(requested, "the advertise address")
-        if ":" not in requested.rpartition("]")[2]:
+        has_port = ":" in requested.rpartition("]")[2]  # an IPv6 address has colons inside its brackets
+        if not has_port:
             advertise = replace(advertise, port=listen.port)
     elif not listen.is_unspecified:
         advertise = listen
@@ -75,9 +76,10 @@ def default_route_address() -> str:
 
 def _route_to_manager(request: AddressRequest) -> str:
     """Returns the address from which a joining host reaches its manager, which may be on a private network."""
-    if isinstance(request, JoinClusterRequest) and not (manager := parse_address(request.remote_address)).is_loopback:
-        return _source_address(manager.host)
-    return ""
+    if not isinstance(request, JoinClusterRequest):
+        return ""
+    manager = parse_address(request.remote_address)
+    return "" if manager.is_loopback else _source_address(manager.host)
 
 
 def _source_address(destination: str) -> str:

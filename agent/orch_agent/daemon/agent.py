@@ -417,7 +417,8 @@ class Agent:
             controller for controller in self._worker.controllers.values() if controller.status.HasField("container")
         ]
         paused = [controller.status.paused for controller in started if not controller.is_finished]
-        offered, problems = self._options.generic_resources, self._health.problems
+        offered = self._options.generic_resources
+        problems = self._health.problems
         return HostSummary(
             description=describe_node(self._node().hostname, "", generic_resources=offered, problems=problems),
             images=len(await asyncio.to_thread(self._images.list)),
@@ -483,7 +484,8 @@ class Agent:
     def _send_events_to(self, events: ContainerEventRecorder) -> None:
         self._images.on_event = self._image_workers.on_event = self._build_callbacks.on_event = events.image_changed
         self._volumes.on_event = events.volume_changed
-        self._worker.on_removed, self._worker.on_updated = events.task_removed, events.task_updated
+        self._worker.on_removed = events.task_removed
+        self._worker.on_updated = events.task_updated
 
     def _report(self, task_id: str, status: TaskStatus) -> None:
         self._reporter.report(task_id, status)

@@ -70,11 +70,12 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
     async def NodeInfo(self, request: daemon.NodeInfoRequest, context: _Context) -> daemon.NodeInfoResponse:  # noqa: N802, ARG002 -- gRPC's names
         """Returns the state of this node."""
         member = self._node.member
-        info = (
-            describe(member) if member is not None else daemon.NodeInfoResponse(state=daemon.MEMBERSHIP_STATE_INACTIVE)
-        )
+        info = daemon.NodeInfoResponse(state=daemon.MEMBERSHIP_STATE_INACTIVE)
+        if member is not None:
+            info = describe(member)
         if self._node.damage is not None:
-            info.state, info.error = daemon.MEMBERSHIP_STATE_ERROR, str(self._node.damage)
+            info.state = daemon.MEMBERSHIP_STATE_ERROR
+            info.error = str(self._node.damage)
         if request.with_host:
             if member is None:
                 info.host.description.CopyFrom(describe_node(self._node.hostname, ""))
@@ -146,7 +147,8 @@ async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: A
     first: daemon.RestoreClusterRequest | None = None
     size = 0
     async for part in parts:
-        first = first or part
+        if first is None:
+            first = part
         size += len(part.data)
         if size > defaults.BACKUP_BYTES:
             raise InvalidArgument(
@@ -167,6 +169,7 @@ def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
         state = daemon.MEMBERSHIP_STATE_LOCKED
     elif failure or member.has_expired:
         state = daemon.MEMBERSHIP_STATE_ERROR
+    error = failure or "; ".join(member.manager_problem or ()) or member.agent.last_error
     return daemon.NodeInfoResponse(
         state=state,
         node_id=member.membership.node_id,
@@ -178,5 +181,5 @@ def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
         manager_running=member.manager is not None and member.manager.running,
         session_connected=connected,
         knows_all_containers=member.agent.knows_all_containers,
-        error=" ".join((failure or "; ".join(member.manager_problem or ()) or member.agent.last_error).split()),
+        error=" ".join(error.split()),
     )

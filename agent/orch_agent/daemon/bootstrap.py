@@ -59,7 +59,8 @@ def initial_objects(
         spec.dispatcher.heartbeat_period_ms = defaults.HEARTBEAT_PERIOD_MS
     if not spec.orchestration.HasField("task_history_limit"):
         spec.orchestration.task_history_limit = defaults.TASK_HISTORY
-    if not any(":" not in pool for pool in spec.network.address_pools):
+    has_ipv4_pool = any(":" not in pool for pool in spec.network.address_pools)
+    if not has_ipv4_pool:
         spec.network.address_pools.append(defaults.ADDRESS_POOL)
     if not spec.network.subnet_prefix_length:
         spec.network.subnet_prefix_length = defaults.SUBNET_PREFIX_LENGTH

@@ -196,7 +196,10 @@ class CertificateRenewer:
 
     async def _wait_until_due(self) -> None:
         due_unix_ms = renewal_time_unix_ms(self.source.current(), self._random.random())
-        while not self._renewal_requested.is_set() and (remaining_ms := due_unix_ms - self._clock_unix_ms()) > 0:
+        while not self._renewal_requested.is_set():
+            remaining_ms = due_unix_ms - self._clock_unix_ms()
+            if remaining_ms <= 0:
+                return
             await wait_for_event(self._renewal_requested, min(remaining_ms / 1000, _LONGEST_WAIT_S))
 
     async def _renew_until_done(self) -> Identity:

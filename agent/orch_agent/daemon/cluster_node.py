@@ -158,15 +158,16 @@ class ClusterNode:
             Unavailable: no session was established in time.
         """
         deadline = asyncio.get_running_loop().time() + READY_WAIT_S
-        seen = False
+        awaits_own_manager = True
         while not self.agent.session_connected:
             failure = self.manager.unavailable_reason if self.manager is not None else ""
             if failure or asyncio.get_running_loop().time() > deadline:
                 reason = failure or self.agent.last_error or f"no manager responded within {READY_WAIT_S:g} s"
                 advice = "check orchd's log, and run orch node info in a moment"
                 raise Unavailable(what, *(self.manager_problem or (reason, advice)))
-            if not seen and self.is_manager and is_listening(self.manager_socket):
-                seen = True
+            if awaits_own_manager and self.is_manager and is_listening(self.manager_socket):
+                # The agent has been backing off while the manager was starting.
+                awaits_own_manager = False
                 self.agent.reconnect_now()
             await asyncio.sleep(READY_POLL_S)
         if self.manager is not None:
@@ -204,8 +205,10 @@ class ClusterNode:
         root = await fetch_root(manager, parse_token(token).root_digest)
         if cluster_of_root(root) != self.membership.cluster_id and not self.has_expired:
             return None
-        held = (self.identity, *self._identities.retired())
-        return next((each for each in held if is_issued_by(each.certificate_pem, [root])), self.identity)
+        for identity in (self.identity, *self._identities.retired()):
+            if is_issued_by(identity.certificate_pem, [root]):
+                return identity
+        return self.identity
 
     async def wait_for_demotion(self) -> bool:
         """Waits for a pending demotion to take effect, and returns whether the node is now a worker."""
@@ -245,9 +248,12 @@ class ClusterNode:
         await self.stop()
         if is_last_manager:
             notes += await erase_state(self._options.state_dir)
+        obsolete = ["manager", "uploads", "finished-jobs", "usage"]
         if kept := self.agent.kept_container_names():
             notes.append(f"the files of these containers become volumes in the node's next cluster: {', '.join(kept)}")
-        for directory in ("manager", "uploads", "finished-jobs", "usage", *(() if kept else ("logs", "snapshots"))):
+        else:
+            obsolete += ["logs", "snapshots"]
+        for directory in obsolete:
             await asyncio.to_thread(shutil.rmtree, self._options.state_dir / directory, ignore_errors=True)
         for name in ("manager.retired", EVENTS_FILE):
             (self._options.state_dir / name).unlink(missing_ok=True)

@@ -185,10 +185,12 @@ def _add_page_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _page_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> PageOptions:
-    certificate, key = values.pop("ui_cert"), values.pop("ui_key")
+    certificate = values.pop("ui_cert")
+    key = values.pop("ui_key")
     if key and not certificate:
         parser.error("--ui-key needs --ui-cert")
-    address, url = values.pop("ui"), values.pop("ui_url")
+    address = values.pop("ui")
+    url = values.pop("ui_url")
     files = tuple(str(Path(each).absolute()) for each in (certificate, key) if each)
     # In a rootless node's namespaces, orchd is root, but no browser reaches it.
     return PageOptions(None if values["slirp_socket"] else address, url, files)
@@ -207,8 +209,7 @@ def denied_by_environment(environment: Mapping[str, str]) -> list[str]:
     return list(map(privileges.normalize, rules))
 
 
-def read_options(arguments: list[str]) -> DaemonOptions:
-    """Parses the command line."""
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="orchd", description="The orch node daemon.")
     parser.add_argument(
         "--state-dir",
@@ -222,7 +223,8 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         default=None,
         help="tmpfs directory for sockets and task records (/run/orch; $XDG_RUNTIME_DIR/orch)",
     )
-    scope = ContainerScope(unit) if (unit := os.environ.get(SCOPE_VARIABLE)) else None
+    unit = os.environ.get(SCOPE_VARIABLE)
+    scope = ContainerScope(unit) if unit else None
     parser.set_defaults(scope=scope, cgroup_parent=scope.cgroup_parent if scope else "/orch")
     parser.add_argument("--cgroup-parent", help="parent cgroup for containers")
     parser.add_argument("--hostname", default=socket.gethostname(), help="the node's name")
@@ -300,6 +302,12 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     # Internal: the rootless parent process passes this to the orchd inside the namespaces.
     parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)
+    return parser
+
+
+def read_options(arguments: list[str]) -> DaemonOptions:
+    """Parses the command line."""
+    parser = _parser()
     values = vars(parser.parse_args(arguments))
     try:
         values["generic_resources"] = parse_offers(values["generic_resources"])
@@ -316,8 +324,8 @@ def read_options(arguments: list[str]) -> DaemonOptions:
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
     values["page"] = _page_options(parser, values)
     as_root = os.geteuid() == 0
-    values["state_dir"] = values["state_dir"] or (
-        Path("/var/lib/orch") if as_root else directories.state_dir(os.environ)
-    )
-    values["run_dir"] = values["run_dir"] or (Path("/run/orch") if as_root else directories.run_dir(os.environ))
+    if values["state_dir"] is None:
+        values["state_dir"] = Path("/var/lib/orch") if as_root else directories.state_dir(os.environ)
+    if values["run_dir"] is None:
+        values["run_dir"] = Path("/run/orch") if as_root else directories.run_dir(os.environ)
     return DaemonOptions(**values)

@@ -95,6 +95,7 @@ class NodeShutdown:
         return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck]
 
     def _is_drain_ordered(self) -> bool:
+        """Returns whether the leader has told every unfinished task to stop or to hand over."""
         return self._worker.has_adopted_tasks and all(
             controller.is_finished
             or controller.task.desired_state > types.TASK_STATE_RUNNING
@@ -111,12 +112,12 @@ class NodeShutdown:
     def _longest_stop_s(self, limit_s: float) -> float:
         sharers = (each.prepared for each in self._worker.controllers.values() if each.task.partner_task_id)
         sharers_s = max((each.stop_grace_s for each in sharers if each), default=0)  # their partners stop after them
-        stops_s = (
-            longest_stop_delay_ms(controller.task) / 1000
-            + min(limit_s, sharers_s + controller.prepared.stop_grace_s + LAST_GRACE_S + KILL_WAIT_S)
-            for controller in self._worker.controllers.values()
-            if controller.prepared and not controller.is_finished
-        )
+        stops_s = []
+        for controller in self._worker.controllers.values():
+            if controller.prepared and not controller.is_finished:
+                delay_s = longest_stop_delay_ms(controller.task) / 1000
+                exit_s = sharers_s + controller.prepared.stop_grace_s + LAST_GRACE_S + KILL_WAIT_S
+                stops_s.append(delay_s + min(limit_s, exit_s))
         return max(stops_s, default=min(limit_s, LAST_GRACE_S + KILL_WAIT_S))
 
     def _stop_remaining(self) -> bool:

@@ -29,7 +29,8 @@ def replace_outdated_network_processes(root: Path) -> None:
     Args:
         root: the directory of the network process.
     """
-    installed, pids = installed_version(), network_process_ids(root)
+    installed = installed_version()
+    pids = network_process_ids(root)
     # Stop the proxy first, so that it never reads a port list written by a newer network process.
     for module, version_of, number in (
         (PROXY_MODULE, _proxy_version, signal.SIGUSR1),
@@ -51,22 +52,26 @@ def network_process_ids(root: Path) -> dict[str, int]:
     It reads /proc because a process of another version may not answer.
     """
     directories = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_DIRECTORY)}
-    own_root, found = (_PROC / "self/root").stat(), {}
+    own_root = (_PROC / "self/root").stat()
+    found = {}
     for process in _PROC.glob("[0-9]*"):
         with contextlib.suppress(OSError):
             words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
             for module, directory in directories.items():
-                if (
-                    words[2:4] == ["-m", module]
-                    and directory in words
-                    # Ignore containers and other users' processes that imitate the command line.
-                    and os.path.samestat((process / "root").stat(), own_root)
-                    and process.stat().st_uid == os.geteuid()
-                    # Ignore a draining proxy, which is the leader of its own session.
-                    and os.getsid(int(process.name)) != int(process.name)
-                ):
+                has_command = words[2:4] == ["-m", module] and directory in words
+                if has_command and _is_own(process, own_root) and not _is_draining(int(process.name)):
                     found[module] = int(process.name)
     return found
+
+
+def _is_own(process: Path, own_root: os.stat_result) -> bool:
+    """Returns False for containers and other users' processes, which may imitate a command line."""
+    return os.path.samestat((process / "root").stat(), own_root) and process.stat().st_uid == os.geteuid()
+
+
+def _is_draining(pid: int) -> bool:
+    """A draining proxy is the leader of its own session."""
+    return os.getsid(pid) == pid
 
 
 def _network_version(root: Path) -> object:

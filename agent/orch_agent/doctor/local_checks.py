@@ -90,37 +90,40 @@ def lookups(
     found: dict[str, Lookup] = {}
     for task_id in attached:
         task = assigned.tasks.get(task_id)
-        for attachment in task.networks if task is not None else ():
+        if task is None:
+            continue
+        for attachment in task.networks:
             network = assigned.networks.get(attachment.network_id)
-            if network is not None and attachment.network_id in names and attachment.network_id not in found:
-                path = namespaces / f"task-{task_id}"
-                found[attachment.network_id] = Lookup(path, network.spec.annotations.name, names[attachment.network_id])
+            if network is not None and network.id in names:
+                lookup = Lookup(namespaces / f"task-{task_id}", network.spec.annotations.name, names[network.id])
+                found.setdefault(network.id, lookup)
     return list(found.values())[:_MAX_LOOKUPS]
 
 
 async def check_names(planned: Iterable[Lookup]) -> list[calls.NodeFinding]:
     """Reports the names that this node's tasks cannot resolve."""
-    found = await asyncio.gather(*map(_failed_lookup, planned))
-    return [
-        calls.NodeFinding(
-            subject="names",
-            what=f"tasks in network {lookup.network} cannot resolve {lookup.name}",
-            why=f"{limits.DNS_ADDRESS} does not respond" if response is None else "the response contains no address",
-            advice=(
-                "wait 30 seconds for an automatic repair and try again; if it persists, check orchd's log on that node"
-            ),
-        )
-        for lookup, response in filter(None, found)
-    ]
+    findings = await asyncio.gather(*map(_check_name, planned))
+    return [finding for finding in findings if finding is not None]
 
 
-async def _failed_lookup(lookup: Lookup) -> tuple[Lookup, tuple[int, int] | None] | None:
-    # The task may have exited and lost its namespace.
-    with suppress(OSError, KernelError):
+async def _check_name(lookup: Lookup) -> calls.NodeFinding | None:
+    try:
         response = await run_inside(lookup.namespace, lambda: probe_packets.resolve(limits.DNS_ADDRESS, lookup.name))
-        if response is None or response[1] == 0:
-            return lookup, response
-    return None
+    except (OSError, KernelError):
+        return None  # The task has exited and lost its namespace.
+    if response is None:
+        why = f"{limits.DNS_ADDRESS} does not respond"
+    else:
+        _code, record_count = response
+        if record_count:
+            return None
+        why = "the response contains no address"
+    return calls.NodeFinding(
+        subject="names",
+        what=f"tasks in network {lookup.network} cannot resolve {lookup.name}",
+        why=why,
+        advice="wait 30 seconds for an automatic repair and try again; if it persists, check orchd's log on that node",
+    )
 
 
 def check_mtus(
@@ -141,8 +144,10 @@ def check_mtus(
         if not spans_nodes(network, local_node):
             continue
         overhead = overhead_bytes(local_node.data_path_address)
-        overhead += encryption_bytes(local_node.data_path_address) if network.spec.encrypted else 0
-        fits, needed = min_path_mtu - overhead, limits.MIN_IPV6_MTU if network.spec.enable_ipv6 else 0
+        if network.spec.encrypted:
+            overhead += encryption_bytes(local_node.data_path_address)
+        fits = min_path_mtu - overhead
+        needed = limits.MIN_IPV6_MTU if network.spec.enable_ipv6 else 0
         if max(network.spec.mtu, needed) <= fits:
             continue
         if needed > fits:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.doctor import local_checks, plan
@@ -45,6 +45,14 @@ class _ActiveCheck:
     mtu: int
     responder: Responder
     timer: asyncio.TimerHandle
+
+
+class _Reached(NamedTuple):
+    """The overlay addresses that answered a small packet, a full-size packet and a TCP stream."""
+
+    small: set[str]
+    full: set[str]
+    stream: set[str]
 
 
 class NetworkDoctor:
@@ -223,37 +231,36 @@ class NetworkDoctor:
             local_checks.check_mtus(self._assigned_objects(), self._local_node, narrowest, largest)
         )
         for address, node in by_address.items():
-            small, full, stream = (address in reached for reached in overlay)
             result.probes.add(
                 node_id=node.node_id,
                 answers_ping=node.data_path_address in mtus,
                 path_mtu_bytes=mtus.get(node.data_path_address, 0),
-                overlay_small=small,
-                overlay_full=full,
-                overlay_stream=stream,
+                overlay_small=address in overlay.small,
+                overlay_full=address in overlay.full,
+                overlay_stream=address in overlay.stream,
                 closed_ports=closed.get(node.node_id, ()),
                 forwarded=node.data_path_address in forwarded,
             )
         return result
 
-    async def _probe_overlay(self, path_mtus: Mapping[str, int]) -> tuple[set[str], set[str], set[str]]:
-        """Returns the addresses reached by a small packet, by a full-size packet and by a TCP stream.
+    async def _probe_overlay(self, path_mtus: Mapping[str, int]) -> _Reached:
+        """Probes the placeholder tasks of other nodes.
 
         Args:
             path_mtus: the measured path MTU for each address, in bytes. A tiny value means that the host ignores large
                 pings, so the interface's MTU is tried instead.
         """
         if self._current is None:
-            return set(), set(), set()
+            return _Reached(set(), set(), set())
         mtu = self._current.mtu
         largest = {address: min(size, mtu) if size > SMALL_BYTES else mtu for address, size in path_mtus.items()}
 
-        def probe() -> tuple[set[str], set[str], set[str]]:
+        def probe() -> _Reached:
             sent = [Packet(address, size) for address in largest for size in (SMALL_BYTES, largest[address])]
             replies = probe_packets.echo(sent, PORT)
             small = {packet.address for packet in replies}
             full = {packet.address for packet in replies if packet.size_bytes == largest[packet.address]}
-            return small, full, probe_packets.streams(full, PORT)
+            return _Reached(small, full, probe_packets.streams(full, PORT))
 
         return await run_inside(self._current.namespace, probe)
 
@@ -262,10 +269,8 @@ class NetworkDoctor:
         if self._current is None or not answering:
             return set()
         sent = [Packet(address, SMALL_BYTES) for address in answering]
-        return {
-            packet.address
-            for packet in await run_inside(self._current.namespace, lambda: probe_packets.ping(sent, tries=3))
-        }
+        replies = await run_inside(self._current.namespace, lambda: probe_packets.ping(sent, tries=3))
+        return {packet.address for packet in replies}
 
     @staticmethod
     async def _closed_ports(managers: list[calls.ExaminedNode]) -> dict[str, list[int]]:
@@ -282,9 +287,8 @@ class NetworkDoctor:
 
         async def probe_manager(node: calls.ExaminedNode) -> list[int]:
             address = parse_address(node.manager_address)
-            return [
-                port for found in await asyncio.gather(*map(closed, (address, address.for_joining))) for port in found
-            ]
+            manager_port, join_port = await asyncio.gather(closed(address), closed(address.for_joining))
+            return manager_port + join_port
 
         found = await asyncio.gather(*map(probe_manager, managers))
         return {node.node_id: ports for node, ports in zip(managers, found, strict=True)}

@@ -44,7 +44,8 @@ class TaskSockets:
         try:
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)
-            if not (link := directory.with_name(_LINK)).is_symlink():
+            link = directory.with_name(_LINK)
+            if not link.is_symlink():
                 link.symlink_to(f"{_CONTAINER_DIRECTORY}/{_SOCKET}")
             (directory / _SOCKET).unlink(missing_ok=True)
             descriptor = os.open(directory, os.O_PATH)  # The full path may be too long for a socket.

@@ -100,7 +100,8 @@ class NodeHealth:
     async def _watch_process(self, name: str, link: PacketLink, operation: str, on_change: Callable[[], None]) -> None:
         health = ProcessHealth(name)
         while True:
-            responses, disconnects = link.responses, link.disconnects
+            responses = link.responses
+            disconnects = link.disconnects
             due_s = time.monotonic() + until_tick_s(_INTERVAL_S)
             # Any response counts, because the probe may be queued behind other requests.
             with suppress(LinkLost, LinkRefused):
@@ -114,14 +115,14 @@ class NodeHealth:
     async def _watch_storage(self, on_change: Callable[[], None]) -> None:
         while True:
             for directory, problem in (await asyncio.to_thread(self._check_storage)).items():
-                self._record(directory, problem and f"{directory} {problem}", on_change)
+                self._record(directory, f"{directory} {problem}" if problem else "", on_change)
             await asyncio.sleep(until_tick_s(_INTERVAL_S))
 
     def _check_storage(self) -> dict[Path, str]:
         found = dict.fromkeys(self._reserves, "")
         for directory, reserve_bytes in self._reserves.items():
             if found.get(directory.parent):
-                continue
+                continue  # the problem of the state directory is reported only once
             recovering = bool(self._problems.get(directory))
             try:
                 found[directory] = storage_problem(os.statvfs(directory), reserve_bytes, recovering=recovering)

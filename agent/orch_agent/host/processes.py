@@ -28,7 +28,9 @@ HAPROXY_MODULE = "orch_agent.ingress.launcher"
 
 async def wait_for_exit(pid: int) -> None:
     """Waits until any process has exited. Raises `ProcessLookupError` if it does not exist."""
-    loop, exited, pidfd = asyncio.get_running_loop(), asyncio.Event(), pidfd_open(pid)
+    loop = asyncio.get_running_loop()
+    exited = asyncio.Event()
+    pidfd = pidfd_open(pid)
     try:
         loop.add_reader(pidfd, exited.set)
         await exited.wait()

@@ -24,7 +24,9 @@ def take_environment() -> tuple[str, float]:
     address = os.environ.pop("NOTIFY_SOCKET", "")
     timeout_s = int(os.environ.pop("WATCHDOG_USEC", "0")) / 1e6
     os.environ.pop("WATCHDOG_PID", None)
-    return "\0" + address[1:] if address.startswith("@") else address, timeout_s
+    if address.startswith("@"):  # an abstract socket
+        address = "\0" + address[1:]
+    return address, timeout_s
 
 
 def notify(message: str) -> None:

@@ -66,7 +66,8 @@ class AccessLog:
 
     def _line(self, now: str, access: Access) -> str:
         """Returns a line of the file. JSON escapes whatever the client has chosen, so that it is printable ASCII."""
-        fields, server = access.fields, access.server
+        fields = access.fields
+        server = access.server
         service = self._assigned().services.get(access.route.service_id) if access.route else None
         record = {
             "time": now,

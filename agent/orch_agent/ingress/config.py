@@ -259,7 +259,8 @@ def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
 
 def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
     """Returns the files that do not depend on the routes, by name."""
-    hold, main = _HOLD.replace("HOLD_MS", str(hold_ms)), _MAIN.replace("CROWD", str(crowd))
+    hold = _HOLD.replace("HOLD_MS", str(hold_ms))
+    main = _MAIN.replace("CROWD", str(crowd))
     local = (*_LOOPBACK, *local_clients)
     acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)
     acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)

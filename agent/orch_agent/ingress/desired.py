@@ -57,15 +57,18 @@ class ServerKey(NamedTuple):
 
 def valid_routes(service: dispatcher.ServiceEndpoints) -> dict[RouteKey, Route]:
     """Returns the routes of a service that are safe to send to HAProxy."""
-    return {
-        RouteKey(service.service_id, route.host, route.path): route
-        for route in service.routes
-        if _WORD.fullmatch(service.service_id)
-        and is_valid_host(route.host)
-        and is_valid_path(route.path)
-        and len(route.path) <= _MAX_PATH_LENGTH
-        and (is_valid_host(route.redirect) and not is_wildcard(route.redirect) if route.redirect else route.port)
-    }
+    if not _WORD.fullmatch(service.service_id):
+        return {}
+    return {RouteKey(service.service_id, route.host, route.path): route for route in service.routes if _is_safe(route)}
+
+
+def _is_safe(route: Route) -> bool:
+    has_safe_path = is_valid_path(route.path) and len(route.path) <= _MAX_PATH_LENGTH
+    if not is_valid_host(route.host) or not has_safe_path:
+        return False
+    if route.redirect:
+        return is_valid_host(route.redirect) and not is_wildcard(route.redirect)
+    return bool(route.port)
 
 
 def valid_endpoints(endpoints: Sequence[RouteEndpoint]) -> list[RouteEndpoint]:
@@ -81,30 +84,38 @@ def port_of(route: Route, endpoint: RouteEndpoint, service: dispatcher.ServiceEn
 def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare | None) -> dict[str, int]:
     """Returns the weights of the tasks that get requests, by ID. Tasks on silent nodes are a last resort."""
     usable = [endpoint for endpoint in endpoints if not endpoint.is_silent] or endpoints
-    new = [each.task_id for each in usable if canary is not None and each.spec_version != canary.stable_version]
-    old = [each.task_id for each in usable if canary is None or each.spec_version == canary.stable_version]
-    if canary is None or not new or not old:
+    if canary is None:
+        return {each.task_id: 1 for each in usable}
+    new = [each.task_id for each in usable if each.spec_version != canary.stable_version]
+    old = [each.task_id for each in usable if each.spec_version == canary.stable_version]
+    if not new or not old:
         return dict.fromkeys(new + old, 1)
     if not 0 < canary.traffic < 1:
         return dict.fromkeys(new if canary.traffic >= 1 else old, 1)
     # Weights are small integers, so the total of each group is rounded, rather than the weight of each task.
-    light, heavy, ratio = new, old, canary.traffic / (1 - canary.traffic)
+    # The heavy group has more traffic for each task, and gets weights near the maximum for the best precision.
+    light, heavy = new, old
+    ratio = canary.traffic / (1 - canary.traffic)
     if ratio * len(heavy) > len(light):
-        light, heavy, ratio = old, new, 1 / ratio
+        light, heavy = old, new
+        ratio = 1 / ratio
     light_total = max(1, int(MAX_WEIGHT * len(heavy) * ratio))
     heavy_total = round(min(MAX_WEIGHT * len(heavy), light_total / ratio))
-    return {
-        task_id: weight
-        for group, total in ((light, light_total), (heavy, heavy_total))
-        for index, task_id in enumerate(sorted(group))
-        if (weight := (total + index) // len(group))
-    }
+    return _divide(light_total, light) | _divide(heavy_total, heavy)
+
+
+def _divide(total: int, task_ids: list[str]) -> dict[str, int]:
+    """Divides a weight as evenly as integers allow. Tasks that get nothing are left out."""
+    shares = {task_id: (total + index) // len(task_ids) for index, task_id in enumerate(sorted(task_ids))}
+    return {task_id: weight for task_id, weight in shares.items() if weight}
 
 
 def settings(ingress: dispatcher.AssignedIngress) -> dict[str, str]:
     """Returns the entries of the map of settings."""
     entries = {"access_log": "on"} if ingress.access_log else {}
-    return entries | ({"thumbprint": ingress.acme_thumbprint} if _WORD.fullmatch(ingress.acme_thumbprint) else {})
+    if _WORD.fullmatch(ingress.acme_thumbprint):
+        entries["thumbprint"] = ingress.acme_thumbprint
+    return entries
 
 
 def trusted_ranges(ingress: dispatcher.AssignedIngress) -> dict[str, str]:

@@ -2,6 +2,9 @@
 
 The driver starts by reading HAProxy's state, and lasts as long as its connection. After any failure, a new driver
 reads the state again. Since the files hold only what HAProxy has accepted, it can always restart from them.
+
+HAProxy can add servers at run time, but new backends need a reload. So it starts with spare backends, and each route
+takes a free one. A server or a backend that is no longer wanted is retiring: it stays until its requests have ended.
 """
 
 from __future__ import annotations
@@ -26,7 +29,10 @@ from orch_support import loggers
 
 log = loggers.get("ingress")
 _ROUTE_ROW: Final = "BACKEND"
-_COLUMNS: Final = (*COUNTERS, "scur")
+_OPEN_REQUESTS: Final = "scur"
+_COLUMNS: Final = (*COUNTERS, _OPEN_REQUESTS)
+#: Stands for the service of a route that was removed before this driver started.
+_UNKNOWN_SERVICE: Final = ""
 
 
 class RouteNetwork(Protocol):
@@ -74,6 +80,30 @@ def _tls_names(host: str) -> str:
     return f"{host} {host}."
 
 
+def _ports(
+    route: Route, endpoints: Sequence[RouteEndpoint], service: dispatcher.ServiceEndpoints
+) -> dict[RouteEndpoint, int]:
+    """Returns the tasks that take a route's requests, with their ports."""
+    ports = {endpoint: desired.port_of(route, endpoint, service) for endpoint in endpoints}
+    return {endpoint: port for endpoint, port in ports.items() if port}
+
+
+def _servers(
+    service_id: str,
+    service: dispatcher.ServiceEndpoints,
+    ports: Mapping[RouteEndpoint, int],
+    addresses: Mapping[tuple[str, int], str],
+) -> dict[ServerKey, Server]:
+    """Returns a server for each of a route's tasks to which the network has given an address."""
+    reachable = {task: port for task, port in ports.items() if (task.task_id, port) in addresses}
+    weights = desired.weights(list(reachable), service.canary if service.HasField("canary") else None)
+    servers = {}
+    for task, port in reachable.items():
+        key = ServerKey(service_id, task.task_id, task.spec_version, port)
+        servers[key] = Server(addresses[task.task_id, port], weights.get(task.task_id, 0), task.is_silent)
+    return servers
+
+
 class Driver:
     """The state of one HAProxy process.
 
@@ -119,22 +149,23 @@ class Driver:
         for name, host, *_ in await self.api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
             self.certificates.setdefault(host, []).append(name)
         for key, value in self._maps[config.ROUTES_MAP].items():
-            (name, service_id, *_), host = value.split(":"), key.partition("/")[0]
+            name, service_id, *_ = value.split(":")
+            host = key.partition("/")[0]
             self._use(name, service_id).route = RouteKey(service_id, host, key[len(host) : -1])
             self._routes_of_host[host] += 1
-        for words in (await self.api.rows("show servers state"))[1:]:
-            if words[3] != config.SUCCESSOR:
-                server, host = ServerKey.parse(words[3]), f"[{words[4]}]" if ":" in words[4] else words[4]
-                weight = int(words[7]) if words[6] == "0" else 0
-                self._use(words[1], server.service_id).servers[server] = Server(f"{host}:{words[18]}", weight)
+        for state in await self.api.servers():
+            if state.name != config.SUCCESSOR:
+                server = ServerKey.parse(state.name)
+                self._use(state.backend, server.service_id).servers[server] = Server(state.address, state.weight)
         for (name, server_name), row in (await self.api.stat(_COLUMNS)).items():
-            if server_name != _ROUTE_ROW or name == config.SUCCESSOR or name in self.backends:
+            is_route_backend = server_name == _ROUTE_ROW and name != config.SUCCESSOR
+            if not is_route_backend or name in self.backends:
                 continue
-            if row["scur"] == "0":
+            if row[_OPEN_REQUESTS] == "0":
                 self.free.append(name)
             else:  # it holds requests for a removed route, which must not reach the next one's tasks
-                self._use(name, "").removed_at_s = time.monotonic()
-                self.retiring.add("")
+                self._use(name, _UNKNOWN_SERVICE).removed_at_s = time.monotonic()
+                self.retiring.add(_UNKNOWN_SERVICE)
         hosts = dict.fromkeys(self._routes_of_host, "on")
         await self.set_map(config.HOSTS_MAP, hosts)
         self._changed_files = {*config.MAPS, config.CERTIFICATE_LIST, *self.backends, *self.free}
@@ -142,7 +173,7 @@ class Driver:
     @property
     def services(self) -> set[str]:
         """The IDs of the services that have backends."""
-        return self._by_service.keys() - {""}
+        return self._by_service.keys() - {_UNKNOWN_SERVICE}
 
     def _use(self, name: str, service_id: str) -> Backend:
         backend = self.backends.setdefault(name, Backend(name))
@@ -186,7 +217,8 @@ class Driver:
 
     async def set_certificate(self, host: str, pem: bytes | None) -> bool:
         """Adds, replaces or removes a host's certificate. Returns False if it is refused; the old one then stays."""
-        names, name = self.certificates.setdefault(host, []), ""
+        names = self.certificates.setdefault(host, [])
+        name = ""
         try:
             if pem is not None:
                 if (file := desired.certificate_file(host, pem)) is None:
@@ -243,46 +275,44 @@ class Driver:
             backend.route = key
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
         ports: dict[RouteKey | None, dict[RouteEndpoint, int]] = {
-            key: {each: port for each in endpoints if (port := desired.port_of(route, each, service))}
-            for key, route in routes.items()
-            if not route.redirect
+            key: _ports(route, endpoints, service) for key, route in routes.items() if not route.redirect
         }
         wanted = [(each.task_id, port) for of_route in ports.values() for each, port in of_route.items()]
         stopping = {each.task_id for on in service.networks for each in on.silent if each.ends_streams}
-        addresses, is_complete = self._targets(service_id), True
+        addresses = self._targets(service_id)
+        is_complete = True
         try:
+            # The old targets stay until `retire` has deleted their servers.
             addresses = await self._network.set_route_targets(service_id, [*addresses, *wanted])
         except LinkRefused as error:
             log.warning("ingress.tasks_refused", service=service_id, why=str(error))
             is_complete = False
         for backend in self._by_service.get(service_id, {}).values():
             route = routes.get(backend.route) if backend.route else None
-            reachable = {
-                it: port for it, port in ports.get(backend.route, {}).items() if (it.task_id, port) in addresses
-            }
-            weights = desired.weights([*reachable], service.canary if service.HasField("canary") else None)
-            servers = {
-                ServerKey(service_id, each.task_id, each.spec_version, port): Server(
-                    addresses[each.task_id, port], weights.get(each.task_id, 0), each.is_silent
-                )
-                for each, port in reachable.items()
-            }
-            backend.retiring, backend.stopping = backend.servers.keys() - servers.keys(), stopping
-            # Servers are enabled before the route is added, and disabled after it is removed.
-            if route is None:
-                await self._set_route(backend, None)
-            if not (has_servers := any(server.weight for server in servers.values())):
-                await self._hold(backend)
-            for server_key, server in sorted(servers.items(), key=lambda item: not item[1].weight):
-                await self._set_server(backend, server_key, server)
-            if has_servers:
-                await self._set_entry(config.HOLDING_MAP, backend.name, None)
-            await self._set_route(backend, route)
-            for server_key in backend.retiring:
-                await self._set_server(backend, server_key, Server(backend.servers[server_key].address))
+            servers = _servers(service_id, service, ports.get(backend.route, {}), addresses)
+            backend.retiring = backend.servers.keys() - servers.keys()
+            backend.stopping = stopping
+            await self._set_backend(backend, route, servers)
             if backend.retiring or route is None:
                 self.retiring.add(service_id)
         return is_complete
+
+    async def _set_backend(self, backend: Backend, route: Route | None, servers: Mapping[ServerKey, Server]) -> None:
+        """Changes a backend in an order in which every request either finds an enabled server or is held."""
+        # Servers are enabled before the route is added, and disabled after it is removed.
+        if route is None:
+            await self._set_route(backend, None)
+        has_servers = any(server.weight for server in servers.values())
+        if not has_servers:
+            await self._hold(backend)
+        enabled_first = sorted(servers, key=lambda key: not servers[key].weight)
+        for key in enabled_first:
+            await self._set_server(backend, key, servers[key])
+        if has_servers:
+            await self._set_entry(config.HOLDING_MAP, backend.name, None)
+        await self._set_route(backend, route)
+        for key in backend.retiring:
+            await self._set_server(backend, key, Server(backend.servers[key].address, weight=0))
 
     async def _hold(self, backend: Backend) -> None:
         """Makes new requests wait. Afterwards, the last server can be disabled."""
@@ -296,7 +326,10 @@ class Driver:
         return {(key.task_id, key.port): each.address for backend in backends for key, each in backend.servers.items()}
 
     async def _set_route(self, backend: Backend, route: Route | None) -> None:
-        backend.removed_at_s = None if route is not None else backend.removed_at_s or time.monotonic()
+        if route is not None:
+            backend.removed_at_s = None
+        elif not backend.removed_at_s:
+            backend.removed_at_s = time.monotonic()
         if backend.route is None:
             return
         service_id, host, path = backend.route
@@ -305,7 +338,8 @@ class Driver:
         if route is not None:
             value = f"{backend.name}:{service_id}:{route.redirect}:{path if route.strip_path else ''}"
             await self._set_entry(config.ROUTES_MAP, key, f"{value}:{bool(route.certificate_id)}")
-            self._routes_of_host[host] += old is None
+            if old is None:
+                self._routes_of_host[host] += 1
         elif old is not None and old.startswith(f"{backend.name}:"):  # otherwise another service has taken it over
             await self._set_entry(config.ROUTES_MAP, key, None)
             self._routes_of_host[host] -= 1
@@ -314,7 +348,8 @@ class Driver:
         await self._set_entry(config.HOSTS_MAP, host, "on" if host in self._routes_of_host else None)
 
     async def _set_server(self, backend: Backend, key: ServerKey, new: Server) -> None:
-        name, old = f"{backend.name}/{key.name}", backend.servers.get(key)
+        name = f"{backend.name}/{key.name}"
+        old = backend.servers.get(key)
         if old == new:
             return
         if old is None:
@@ -337,14 +372,15 @@ class Driver:
 
     async def retire(self, service_id: str) -> None:
         """Deletes the servers and frees the backends that are no longer wanted, if their requests have ended."""
-        backends, targets = self._by_service.get(service_id, {}), self._targets(service_id)
+        backends = self._by_service.get(service_id, {})
+        targets = self._targets(service_id)
         for backend in [each for each in backends.values() if each.retiring or each.removed_at_s]:
             rows = await self.api.stat(_COLUMNS, backend.name)
             for key in list(backend.retiring):
                 await self._retire_server(backend, key, rows[backend.name, key.name])
             if backend.name in self._maps[config.HOLDING_MAP]:
                 await self._hold(backend)
-            if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW]["scur"] == "0":
+            if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW][_OPEN_REQUESTS] == "0":
                 self._report_final(backend, None, rows[backend.name, _ROUTE_ROW])
                 del backends[backend.name], self.backends[backend.name]
                 self.free.append(backend.name)
@@ -357,12 +393,12 @@ class Driver:
 
     async def _retire_server(self, backend: Backend, key: ServerKey, row: Mapping[str, str]) -> None:
         name = f"{backend.name}/{key.name}"
-        if row["scur"] == "0" and "deleted" in await self.api.ask(f"del server {name}"):
+        if row[_OPEN_REQUESTS] == "0" and "deleted" in await self.api.ask(f"del server {name}"):
             self._report_final(backend, key, row)
             del backend.servers[key]
             backend.retiring.remove(key)
             self._counted.pop((backend.name, key.name), None)
-        elif row["scur"] != "0" and await self._has_drained(backend, key, int(row["scur"])):
+        elif row[_OPEN_REQUESTS] != "0" and await self._has_drained(backend, key, int(row[_OPEN_REQUESTS])):
             await self.api.do(f"shutdown sessions server {name}")
         else:
             # Connections that were busy have returned to the pool, and would hold up the task's drain. Disabling the
@@ -392,8 +428,9 @@ class Driver:
     def _sample(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> Sample | None:
         now = Counter({name: int(row[name]) for name in COUNTERS if row[name] not in ("", "0")})
         key = (backend.name, server.name if server else _ROUTE_ROW)
-        before, self._counted[key] = self._counted.get(key, Counter()), now
-        return Sample(backend.route, server, now - before, int(row["scur"])) if backend.route else None
+        before = self._counted.get(key, Counter())
+        self._counted[key] = now
+        return Sample(backend.route, server, now - before, int(row[_OPEN_REQUESTS])) if backend.route else None
 
     def _report_final(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> None:
         if (sample := self._sample(backend, server, row)) is not None:

@@ -45,7 +45,8 @@ def find_haproxy() -> Installation:
         raise CannotServe(f"cannot run {path}: {error}; {_INSTALL} --reinstall") from error
     for name in ("orch-proxy", "haproxy"):  # the installer's user, or else the package's
         with suppress(KeyError):
-            if (account := pwd.getpwnam(name)).pw_uid:
+            account = pwd.getpwnam(name)
+            if account.pw_uid != 0:
                 return Installation(os.path.realpath(path), version, account.pw_uid, account.pw_gid)
     raise CannotServe("there is no unprivileged user for HAProxy; run useradd --system orch-proxy")
 

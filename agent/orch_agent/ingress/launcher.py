@@ -38,13 +38,14 @@ def bind_port(port: int) -> list[socket.socket]:
     sockets: list[socket.socket] = []
     try:
         for family in (socket.AF_INET, socket.AF_INET6):
-            sockets.append(sock := socket.socket(family))
+            sock = socket.socket(family)
+            sockets.append(sock)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             sock.bind(("", port))
     except OSError as error:
-        if error.errno != errno.EAFNOSUPPORT:
+        if error.errno != errno.EAFNOSUPPORT:  # a host without IPv6 serves only IPv4
             for sock in sockets:
                 sock.close()
             raise
@@ -89,7 +90,8 @@ def main(directory: str) -> None:
     sockets["SUCCESSOR_SOCKET"] = _listen_at(SUCCESSOR_SOCKET, launch["user_id"])
     sockets["RUNTIME_SOCKET"] = _listen_at(RUNTIME_SOCKET, os.geteuid())
     # HAProxy's user may not be allowed to enter the directories above.
-    os.set_inheritable(fd := os.open(".", os.O_PATH), True)  # noqa: FBT003 -- the standard library's signature
+    fd = os.open(".", os.O_PATH)
+    os.set_inheritable(fd, True)  # noqa: FBT003 -- the standard library's signature
     os.chdir("/")
     directory = f"/proc/self/fd/{fd}"
     command = [launch["program"], "-W", "-f", f"{directory}/{CONFIG_FILE}", "-f", f"{directory}/{BACKENDS_DIRECTORY}"]

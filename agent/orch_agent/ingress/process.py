@@ -157,7 +157,8 @@ class HaproxyProcess:
 
     def record_answer(self) -> None:
         """Records that HAProxy works."""
-        self._silent_since_s, self._failed_starts = None, 0
+        self._silent_since_s = None
+        self._failed_starts = 0
 
     async def start(self) -> None:
         """Asks the keeper to start HAProxy, unless there is a problem. Call it until HAProxy answers."""
@@ -178,14 +179,16 @@ class HaproxyProcess:
             self._silent_since_s = now_s
 
     def _prepare(self, haproxy: Installation) -> None:
-        shutil.rmtree(backends := self.files.directory / BACKENDS_DIRECTORY, ignore_errors=True)
+        backends = self.files.directory / BACKENDS_DIRECTORY
+        shutil.rmtree(backends, ignore_errors=True)
         for directory, mode in ((self.files.directory, 0o710), (backends, 0o750)):
             directory.mkdir(exist_ok=True)
             os.chown(directory, -1, haproxy.group_id)
             directory.chmod(mode)
         files = dict.fromkeys((*config.MAPS, config.CERTIFICATE_LIST), "") | self._fixed
         files.update(config.backend_file(f"b{number}") for number in range(self._options.backends))
-        for name, text in (files | {LAUNCH_FILE: self._launch(haproxy)}).items():
+        files[LAUNCH_FILE] = self._launch(haproxy)  # last, because it marks HAProxy as enabled
+        for name, text in files.items():
             self.files.write(name, text)
 
     def _launch(self, haproxy: Installation) -> str:
@@ -204,6 +207,7 @@ class HaproxyProcess:
         """Returns why the process with this ``show info`` is outdated, or an empty string."""
         if self._haproxy is not None and info["Version"] != self._haproxy.version:
             return "another version is installed"
+        # `config.fixed_files` puts a checksum of the configuration into its description.
         is_same = f"description {info.get('description')}\n" in self._fixed[CONFIG_FILE]
         return "" if is_same else "orch's configuration has changed"
 
@@ -214,10 +218,12 @@ class HaproxyProcess:
         log.info("ingress.reloading", why=reason)
         for name, text in self._fixed.items():
             self.files.write(name, text)
-        deadline_s, is_signalled = time.monotonic() + self._options.start_ms / 1000, False
+        deadline_s = time.monotonic() + self._options.start_ms / 1000
+        is_signalled = False
         while (await api.info())["Stopping"] == "0":
             # The master process ignores the signal until it has finished starting, which may be after its worker has.
-            if not is_signalled and (is_signalled := _has_handler(api.pid, signal.SIGUSR2)):
+            if not is_signalled and _has_handler(api.pid, signal.SIGUSR2):
+                is_signalled = True
                 os.kill(api.pid, signal.SIGUSR2)
             if time.monotonic() > deadline_s:
                 log.error("ingress.reload_failed", why=await asyncio.to_thread(self._check_files))
@@ -228,7 +234,8 @@ class HaproxyProcess:
 
     def _check_files(self) -> str:
         """Returns what HAProxy has against its files. It prints that itself only at its first start."""
-        directory, program = self.files.directory, self._haproxy.path if self._haproxy else "haproxy"
+        directory = self.files.directory
+        program = self._haproxy.path if self._haproxy else "haproxy"
         environment = {"DIRECTORY": ".", "HTTPS_PORT": "1"} | dict.fromkeys(SOCKET_VARIABLES, "unix@/unused")
         command = [program, "-c", "-f", CONFIG_FILE, "-f", BACKENDS_DIRECTORY]
         try:

@@ -9,13 +9,23 @@ import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_agent.errors import CommandRefused, HaproxyError
 
 _PROMPT: Final = b"\n> "
 _TIMEOUT_S: Final = 10.0
 _MAX_ANSWER_BYTES: Final = 64 << 20
+
+
+class ServerState(NamedTuple):
+    """A row of ``show servers state``."""
+
+    backend: str
+    name: str
+    address: str
+    #: 0 while it is disabled.
+    weight: int
 
 
 class RuntimeApi:
@@ -64,7 +74,9 @@ class RuntimeApi:
     async def do(self, command: str, success: str = "") -> None:
         """Runs a command whose answer is empty or contains `success`. Raises `CommandRefused` otherwise."""
         answer = await self.ask(command)
-        if not (success in answer if success else not answer):
+        # HAProxy has no status codes, so only the text of its answer tells.
+        is_accepted = success in answer if success else not answer
+        if not is_accepted:
             first_line = command.partition("\n")[0]  # a key may follow
             raise CommandRefused(f"HAProxy refused {first_line!r}: {' '.join(answer.split())}")
 
@@ -75,6 +87,16 @@ class RuntimeApi:
     async def info(self) -> dict[str, str]:
         """Returns the fields of ``show info``."""
         return {words[0].rstrip(":"): " ".join(words[1:]) for words in await self.rows("show info")}
+
+    async def servers(self) -> list[ServerState]:
+        """Returns the servers of all backends."""
+        servers = []
+        for words in (await self.rows("show servers state"))[1:]:  # the first line is the version of the format
+            _, backend, _, name, host, _, admin_state, weight = words[:8]
+            port = words[18]
+            address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            servers.append(ServerState(backend, name, address, int(weight) if admin_state == "0" else 0))
+        return servers
 
     async def stat(self, columns: Sequence[str], backend: str = "-1") -> dict[tuple[str, str], dict[str, str]]:
         """Returns columns of ``show stat`` by backend and server, for one backend or all. Its own row is "BACKEND"."""

@@ -104,7 +104,10 @@ class Ingress:
         self._has_assignments = True
         for service_id in service_ids:
             self._changed.add(service_id)
-            (self._routed.add if self._routes(service_id) else self._routed.discard)(service_id)
+            if self._routes(service_id):
+                self._routed.add(service_id)
+            else:
+                self._routed.discard(service_id)
         if not self._routed and not self._changed:
             return  # without routes, no assignment waits for a round
         self._applied.clear()
@@ -155,7 +158,8 @@ class Ingress:
 
     async def _try_round(self) -> float:
         """Runs a round, and returns the seconds until the next."""
-        if is_due := time.monotonic() >= self._check_at_s:
+        is_due = time.monotonic() >= self._check_at_s
+        if is_due:
             self._check_at_s = time.monotonic() + until_tick_s(_CHECK_S)
             await self.process.check()
         try:
@@ -165,14 +169,15 @@ class Ingress:
             self._disconnect()
             if not isinstance(error, HaproxyError | LinkLost | LinkRefused | OSError):
                 raise
-            is_repeated, self._has_failed = self._has_failed, True
-            if not is_repeated:
-                log.warning("ingress.interrupted", why=str(error), then="retrying")
-            return _CHECK_S / 2 if is_repeated else 0.0
+            if self._has_failed:
+                return _CHECK_S / 2
+            self._has_failed = True
+            log.warning("ingress.interrupted", why=str(error), then="retrying")
+            return 0.0
         if not is_done:
             return POLL_S
         self._has_failed = False
-        if not self._wake.is_set():
+        if not self._wake.is_set():  # Changes that arrived during this round need another.
             self._applied.set()
         is_retiring = self._driver is not None and self._driver.retiring
         return _RETIRE_S if is_retiring else self._check_at_s - time.monotonic()
@@ -190,8 +195,12 @@ class Ingress:
         elif self.process.needs_restart:
             await self._terminate()
         is_new = self._driver is None
-        if (driver := self._driver or await self._connect()) is None:
-            await (self.process.start() if is_wanted else self._terminate())
+        driver = self._driver or await self._connect()
+        if driver is None:
+            if is_wanted:
+                await self.process.start()
+            else:
+                await self._terminate()
             return not self.process.is_enabled
         if (is_new or check_process) and not await self._is_current(driver):
             return False
@@ -214,21 +223,28 @@ class Ingress:
             driver.save(extra_backends=max(missing, len(driver.backends)))
             if await self._reload(driver, "more routes"):
                 return False
-        assigned, changed = self._assigned(), {key: self._routes(key) for key in self._changed}
+        assigned = self._assigned()
+        changed = {key: self._routes(key) for key in self._changed}
         self._changed.clear()
         if assigned.ingress is not None:
             await driver.set_map(config.SETTINGS_MAP, desired.settings(assigned.ingress))
             await driver.set_map(config.TRUSTED_MAP, desired.trusted_ranges(assigned.ingress))
         if assigned.certificates != self._sent:
             await self._set_certificates(driver, dict(assigned.certificates))
+
         # A route that moves to another service is added there before it is removed here.
-        ranks = {key: (bool(lost.get(key)), -driver.missing_backends(it, key)) for key, it in changed.items()}
-        for service_id, routes in sorted(changed.items(), key=lambda item: ranks[item[0]]):
+        def rank(service_id: str) -> tuple[bool, int]:
+            loses_routes = bool(lost.get(service_id))
+            return loses_routes, -driver.missing_backends(changed[service_id], service_id)
+
+        for service_id in sorted(changed, key=rank):
+            routes = changed[service_id]
             if driver.missing_backends(routes, service_id) > len(driver.free):
                 self._changed.add(service_id)
                 continue
             service = assigned.services.get(service_id, ServiceEndpoints())
-            if await driver.set_service(service_id, routes, service) and routes:
+            is_complete = await driver.set_service(service_id, routes, service)
+            if is_complete and routes:
                 self._served[service_id] = list(routes.values())
             else:
                 self._served.pop(service_id, None)
@@ -238,7 +254,8 @@ class Ingress:
         return True
 
     def _lost_routes(self, service_id: str) -> set[str]:
-        served, wanted = self._served.get(service_id, ()), self._routes(service_id).values()
+        served = self._served.get(service_id, ())
+        wanted = self._routes(service_id).values()
         return {*map(route_name, served)} - {*map(route_name, wanted)}
 
     async def _set_certificates(self, driver: Driver, certificates: dict[str, HostCertificate]) -> None:
@@ -271,13 +288,14 @@ class Ingress:
         if not driver.backends:
             await api.ask("disable frontend web")  # clients wait for the routes and certificates, and get no errors
         if self._counted_pid is None:
-            await driver.samples()
+            await driver.samples()  # sets the baseline, so that requests under an earlier agent do not count again
         elif self._counted_pid != info["Pid"]:
             self._counted.clear()
         if self._counted_pid != info["Pid"]:
             log.info("ingress.connected", version=info["Version"], pid=info["Pid"], routes=len(driver.backends))
         self.process.record_answer()
-        self._counted_pid, self._sent = info["Pid"], None
+        self._counted_pid = info["Pid"]
+        self._sent = None
         self._changed |= self._routed | driver.services
 
     async def _is_current(self, driver: Driver) -> bool:
@@ -287,7 +305,9 @@ class Ingress:
             self._disconnect()
             return False
         reason = self.process.reload_reason(info)
-        return not reason or not await self._reload(driver, reason)
+        if not reason:
+            return True
+        return not await self._reload(driver, reason)
 
     async def _reload(self, driver: Driver, reason: str) -> bool:
         if not self.process.is_enabled or not await self.process.reload(driver.api, reason):
@@ -299,7 +319,9 @@ class Ingress:
 
     async def _terminate(self) -> None:
         self._disconnect()
-        self._counted_pid, self._served, self._certificates = "", {}, {}
+        self._counted_pid = ""
+        self._served = {}
+        self._certificates = {}
         await self.process.terminate()
         while self._changed:
             await self._network.set_route_targets(self._changed.pop(), ())

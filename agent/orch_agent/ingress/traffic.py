@@ -37,7 +37,8 @@ class _Series:
     errors: int = 0
     in_flight: int = 0
     #: How many of the requests and errors the leader has been told about.
-    reported: tuple[int, int] = (0, 0)
+    reported_requests: int = 0
+    reported_errors: int = 0
     sampled_at_s: float = 0.0
 
 
@@ -57,7 +58,8 @@ class TrafficCounter:
         self._reported_at_s = time.monotonic()
         self._held: set[str] = set()
         self._has_held = asyncio.Event()
-        ingress.observers.on_final, ingress.observers.on_wake = self._add, self._hold
+        ingress.observers.on_final = self._add
+        ingress.observers.on_wake = self._hold
 
     async def next_held(self) -> RequestsHeld:
         """Waits until requests are held for services that can be idle."""
@@ -69,19 +71,25 @@ class TrafficCounter:
     async def report(self) -> TrafficReport | None:
         """Returns what has happened since the last report. None without routes, or while HAProxy does not answer."""
         await self._read()
-        if not self._ingress.has_routes or not (self._ingress.is_serving or self._ingress.problem):
+        # A node that cannot run HAProxy knows that it has had no requests.
+        knows_counts = self._ingress.is_serving or self._ingress.problem
+        if not self._ingress.has_routes or not knows_counts:
             return None
         now_s = time.monotonic()
         report = TrafficReport(period_ms=round((now_s - self._reported_at_s) * 1000))
         self._reported_at_s = now_s
         # Whole routes come first, because they keep their services awake.
         for (route, version), series in sorted(self._series.items(), key=lambda item: item[0][1]):
-            requests, errors = series.requests - series.reported[0], series.errors - series.reported[1]
-            if (requests or errors or series.in_flight) and len(report.counts) < defaults.TRAFFIC_REPORT_ITEMS:
+            requests = series.requests - series.reported_requests
+            errors = series.errors - series.reported_errors
+            has_traffic = requests or errors or series.in_flight
+            if has_traffic and len(report.counts) < defaults.TRAFFIC_REPORT_ITEMS:
                 counts = RouteCounts(**route._asdict(), spec_version=version, in_flight=series.in_flight)
-                counts.requests, counts.errors = min(requests, MAX_UINT32), min(errors, MAX_UINT32)
+                counts.requests = min(requests, MAX_UINT32)
+                counts.errors = min(errors, MAX_UINT32)
                 report.counts.append(counts)
-                series.reported = series.requests, series.errors
+                series.reported_requests = series.requests
+                series.reported_errors = series.errors
         return report
 
     async def metrics(self) -> Iterator[Metric]:
@@ -97,7 +105,8 @@ class TrafficCounter:
         )
 
     def _hold(self, service_id: str) -> None:
-        if (service := self._assigned().services.get(service_id)) is not None and service.idle_after_ms:
+        service = self._assigned().services.get(service_id)
+        if service is not None and service.idle_after_ms:
             self._held.add(service_id)
             self._has_held.set()
 
@@ -112,7 +121,8 @@ class TrafficCounter:
         }
         oldest_s = started_s - defaults.VERSION_METRICS_KEPT_MS / 1000
         for (route, version), series in list(self._series.items()):
-            if route not in routes or (version and series.sampled_at_s < oldest_s):
+            is_old_version = version and series.sampled_at_s < oldest_s
+            if route not in routes or is_old_version:
                 del self._series[route, version]
 
     async def _sample(self) -> None:
@@ -124,7 +134,9 @@ class TrafficCounter:
 
     def _add(self, sample: Sample) -> None:
         key = (sample.route, sample.server.spec_version if sample.server else 0)
-        series = self._series.get(key) or self._series.setdefault(key, _Series())
+        if key not in self._series:
+            self._series[key] = _Series()
+        series = self._series[key]
         series.sampled_at_s = time.monotonic()
         series.in_flight += sample.in_flight
         if not sample.increase:
@@ -132,7 +144,8 @@ class TrafficCounter:
         sums = series.sums
         sums.update(sample.increase)
         if sample.server is None:
-            series.requests, series.errors = sum(sums[f"hrsp_{code}"] for code in _CODES), sums["hrsp_5xx"]
+            series.requests = sum(sums[f"hrsp_{code}"] for code in _CODES)
+            series.errors = sums["hrsp_5xx"]
         else:
             # A server's statuses lack those that HAProxy makes up for it: 503 (econ), and 502 or 504 (eresp).
             # Its attempts (stot) include those that were repeated (wretr) or went to another server (wredis).
@@ -141,7 +154,8 @@ class TrafficCounter:
 
 
 def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterator[Metric]:
-    by_code, by_version = [*_LABELS, "code"], [*_LABELS, "version"]
+    by_code = [*_LABELS, "code"]
+    by_version = [*_LABELS, "version"]
     requests = CounterMetricFamily("orch_route_requests", "Finished requests by class of status", labels=by_code)
     in_flight = GaugeMetricFamily("orch_route_requests_in_flight", "Open and held requests", labels=_LABELS)
     sent = CounterMetricFamily("orch_route_version_requests", "Requests sent to a version's tasks", labels=by_version)

@@ -75,7 +75,8 @@ class EventHistory:
             with replacing(self._path, durable=False) as file:
                 file.write(data.getbuffer())
 
-        if self._saved_total != (total := self._total):
+        total = self._total  # more may be added during the write
+        if self._saved_total != total:
             try:
                 await asyncio.to_thread(write, list(self._events))
             except OSError as error:
@@ -89,8 +90,11 @@ class EventHistory:
             seen = self._total
             for event in events:
                 yield event
-            if seen == self._total and request.follow and not self._is_closed:
-                await self._added.wait()
-            if seen == self._total or not request.follow:
+            if not request.follow:
                 return
-            events = list(self._events)[seen - self._total :]
+            if seen == self._total and not self._is_closed:
+                await self._added.wait()
+            unseen = self._total - seen
+            if not unseen:
+                return  # the history was closed
+            events = list(self._events)[-unseen:]

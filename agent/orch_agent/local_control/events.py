@@ -47,7 +47,7 @@ class ContainerEventRecorder:
         """Records an event of the `VolumeStore`. Any thread may call it."""
         event = ObjectEvent(kind=types.OBJECT_KIND_VOLUME, action=action, id=name, name=name)
         event.stack = details.get(NAMESPACE_LABEL, "")
-        event.attributes.update({"driver": "local"} if name else details)
+        event.attributes.update({"driver": "local"} if name else details)  # a prune names no volume
         self._loop.call_soon_threadsafe(self.history.add, event)
 
     def task_changed(self, controller: TaskController, status: types.TaskStatus) -> None:
@@ -72,7 +72,8 @@ class ContainerEventRecorder:
 
     def _record_uses(self, controller: TaskController, old: types.TaskStatus, new: types.TaskStatus) -> None:
         """Records that a container has begun or ceased to use networks and volumes, for those who may see it."""
-        task, has_started = controller.task, not old.HasField("container")
+        task = controller.task
+        has_started = not old.HasField("container")
         if old.state >= types.TASK_STATE_COMPLETE:
             return
         is_running = new.state < types.TASK_STATE_COMPLETE
@@ -85,13 +86,16 @@ class ContainerEventRecorder:
             self.history.add(event)
 
         before = self._networks.pop(task.id, {} if has_started else controller.dependencies.networks)
-        if now := controller.dependencies.networks if is_running else {}:
+        now = controller.dependencies.networks if is_running else {}
+        if now:
             self._networks[task.id] = now
         for key in sorted(before.keys() ^ now.keys()):
             spec = (now.get(key) or before[key]).spec
             attributes = {"name": spec.annotations.name, "type": spec.driver or "overlay"}
             record(types.OBJECT_KIND_NETWORK, "connect" if key in now else "disconnect", key, attributes)
-        for target, name in controller.prepared.volumes.items() if controller.prepared else ():
+        if not controller.prepared:
+            return
+        for target, name in controller.prepared.volumes.items():
             if has_started:
                 is_writable = not any(each.read_only and each.target == target for each in task.spec.container.mounts)
                 how = {"destination": target, "propagation": "", "read/write": str(is_writable).lower()}
@@ -139,15 +143,20 @@ def _actions(task: Task, old: types.TaskStatus, new: types.TaskStatus) -> Iterat
         return
     requested = task.spec.standalone
     if not old.HasField("container"):
-        yield from ("start", "restart") if requested.is_restart and not task.runs.restarts else ("start",)
+        yield "start"
+        if requested.is_restart and not task.runs.restarts:  # by the user, not by the restart policy
+            yield "restart"
     if new.health.state != old.health.state and new.health.state in _HEALTH:
         yield f"health_status: {_HEALTH[new.health.state]}"
-    if new.oom_kills > old.oom_kills or (new.container.oom_killed > old.container.oom_killed and not old.oom_kills):
+    has_died_of_oom = new.container.oom_killed and not old.container.oom_killed
+    # The kill of the main process may already have been reported while the task was running.
+    if new.oom_kills > old.oom_kills or (has_died_of_oom and not old.oom_kills):
         yield "oom"
     if old.state < types.TASK_STATE_COMPLETE <= new.state:
-        is_killed = (
-            requested.stop_signal == SIGKILL and requested.HasField("stop_grace_ms") and not requested.stop_grace_ms
-        )
-        yield from ("die", "stop") if new.state == types.TASK_STATE_SHUTDOWN and not is_killed else ("die",)
+        yield "die"
+        has_no_grace = requested.HasField("stop_grace_ms") and not requested.stop_grace_ms
+        is_killed = requested.stop_signal == SIGKILL and has_no_grace
+        if new.state == types.TASK_STATE_SHUTDOWN and not is_killed:
+            yield "stop"
     elif new.paused != old.paused:
         yield "pause" if new.paused else "unpause"

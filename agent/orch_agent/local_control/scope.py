@@ -43,7 +43,8 @@ def check_local_scope(caller: Caller, method: str, request: Any) -> None:
     """
     reads_node = method == "Control/CallNodes" and request.call.WhichOneof("call") in READ_ONLY_CALLS
     names_image = method == "Control/Exec" and request.start.task_call.HasField("image_commit")
-    if names_image or (not method_named(method).teams_on_worker and not reads_node):
+    is_open_to_teams = method_named(method).teams_on_worker or reads_node
+    if names_image or not is_open_to_teams:
         raise PermissionDenied(f"cannot serve {method} on a worker", f"{caller} is limited to a team", "use a manager")
 
 

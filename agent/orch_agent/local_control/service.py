@@ -56,24 +56,28 @@ class LocalControlService:
     async def List(self, request: control.ListRequest, _context: Any) -> control.ListResponse:
         """Lists all objects of one kind in full, without pagination."""
         view = self._current_view()
-        return control.ListResponse(
-            objects=map(public_object, view.select(request.kind, request.filters) if view else ())
-        )
+        if view is None:
+            return control.ListResponse()
+        return control.ListResponse(objects=map(public_object, view.select(request.kind, request.filters)))
 
     async def Watch(self, request: control.WatchRequest, _context: Any) -> AsyncIterator[control.WatchEvent]:
         """Streams a snapshot and then changes. Changes in quick succession may appear as one."""
-        view, kinds = self._view(), list(request.kinds or LOCAL_KINDS)
+        view = self._view()
+        kinds = list(request.kinds or LOCAL_KINDS)
 
         def snapshot() -> dict[str, Any]:
             return {item.id: public_object(item) for kind in kinds for item in view.select(kind, request.filters)}
 
-        changed, current = view.events.next_change, snapshot()
+        changed = view.events.next_change
+        current = snapshot()
         for item in current.values():
             yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT, object=item)
         yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT_END)
         while self._current_view() is view:
             await wait_for_event(changed, _WATCH_POLL_S)
-            changed, previous, current = view.events.next_change, current, snapshot()
+            changed = view.events.next_change
+            previous = current
+            current = snapshot()
             for key, item in current.items():
                 if item != previous.get(key):
                     action = control.WATCH_ACTION_UPDATED if key in previous else control.WATCH_ACTION_CREATED
@@ -84,7 +88,8 @@ class LocalControlService:
 
     async def CallNodes(self, request: control.CallNodesRequest, _context: Any) -> control.CallNodesResponse:
         """Handles a short request to this node."""
-        view, kind = self._view(request.node), request.call.WhichOneof("call") or ""
+        view = self._view(request.node)
+        kind = request.call.WhichOneof("call") or ""
         if kind not in _NODE_CALLS:
             raise needs_manager(f"run {kind.replace('_', ' ')}")
         if request.call.volume_create.options:
@@ -128,10 +133,12 @@ class LocalControlService:
         """Runs a command or another call in a task."""
         start: control.ExecStart = await _start_of(requests)
         view = self._view()
-        if (controller := view.controllers.get(view.resolve(OBJECT_KIND_TASK, start.target).id)) is None:
+        controller = view.controllers.get(view.resolve(OBJECT_KIND_TASK, start.target).id)
+        if controller is None:
             raise needs_manager("open a container that stopped before the last reboot")
         call = start.task_call if start.task_call.WhichOneof("call") else RelayCall(exec=start.call)
-        kind, task = call.WhichOneof("call") or "exec", controller.task
+        kind = call.WhichOneof("call") or "exec"
+        task = controller.task
         current_call().action = task_action(start, task, view.node.description.hostname)
         getattr(call, kind).task_id = task.id
         async with aclosing(relay_locally(view, call, requests)) as outputs:
@@ -143,7 +150,8 @@ class LocalControlService:
     ) -> AsyncIterator[RelayOutput]:
         """Runs an image operation on this node."""
         start: control.SendToNodeStart = await _start_of(requests)
-        if (kind := start.call.WhichOneof("call") or "") not in _NODE_RELAYS:
+        kind = start.call.WhichOneof("call") or ""
+        if kind not in _NODE_RELAYS:
             raise needs_manager(f"run {kind.replace('_', ' ')}")
         async with aclosing(relay_locally(self._view(start.node), start.call, requests)) as outputs:
             async for output in outputs:

@@ -79,7 +79,9 @@ class LocalView:
             found = current_tasks(reference, found)
         if not found:
             why = "it is not on this node"
-            why += ", or it does not belong to your team" if current_call().caller.team else ""
+            if current_call().caller.team:
+                why += ", or it does not belong to your team"
+            # Another team's object looks like a missing one. Only the audit log tells them apart.
             denial = Denial.SCOPE if best_matches(reference, items, _names_of) else None
             raise NotFound(what, why, "run the command on a manager", denial=denial)
         if len(found) > 1:

@@ -24,7 +24,12 @@ class CpuMeter:
             containers = await self._runtime.stats(list(task_ids)) if task_ids else []
         except (LinkLost, LinkRefused):
             return None  # a container has just been removed, or `NodeHealth` reports the problem
-        before, since_ns = self._usage_ns, self._read_at_ns
-        self._usage_ns, self._read_at_ns = {item.id: item.cpu_usage_ns for item in containers}, time.monotonic_ns()
+        before = self._usage_ns
+        since_ns = self._read_at_ns
+        self._usage_ns = {item.id: item.cpu_usage_ns for item in containers}
+        self._read_at_ns = time.monotonic_ns()
         used = {key: max(0, self._usage_ns[key] - before[key]) for key in self._usage_ns.keys() & before.keys()}
-        return CpuReport(cores={key: used[key] / (self._read_at_ns - since_ns) for key in used}) if used else None
+        if not used:
+            return None
+        elapsed_ns = self._read_at_ns - since_ns
+        return CpuReport(cores={task_id: used_ns / elapsed_ns for task_id, used_ns in used.items()})

@@ -13,6 +13,7 @@ _CHUNK_LINES: Final = 500
 
 async def merge_by_time(streams: Sequence[AsyncIterator[list[LogLine]]]) -> AsyncIterator[list[LogLine]]:
     """Yields the lines of all streams, oldest first. Buffers one chunk per stream."""
+    # For each stream: the time of its next line, its number, that line's position, and its current chunk.
     heads: list[tuple[int, int, int, list[LogLine]]] = []
 
     async def push(number: int, position: int, lines: list[LogLine]) -> None:
@@ -21,7 +22,8 @@ async def merge_by_time(streams: Sequence[AsyncIterator[list[LogLine]]]) -> Asyn
             following = await anext(streams[number], None)
             if following is None:
                 return
-            position, lines = 0, following
+            position = 0
+            lines = following
         heapq.heappush(heads, (lines[position].timestamp_unix_ns, number, position, lines))
 
     for number in range(len(streams)):

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -27,8 +27,13 @@ from orch_support.state_files import write_file
 
 log = loggers.get("usage")
 _STEP_MS: Final = defaults.USAGE_FINE_STEP_MS
-#: CPU time in nanoseconds, and when it was read.
-_Counter = tuple[float, int]
+
+
+class _Counter(NamedTuple):
+    """The CPU time that had been used at some moment."""
+
+    cpu_ns: float
+    at_unix_ms: int
 
 
 class UsageRecorder:
@@ -48,7 +53,7 @@ class UsageRecorder:
         self._lock = threading.Lock()
         self._ended: dict[str, tuple[Task, TaskStatus]] = {}
         self._counters: dict[str, _Counter] = {}
-        self._node_counter: _Counter = (0, 0)
+        self._node_counter = _Counter(0, 0)
         self._disk_size_bytes = 0
 
     def task_changed(self, task: Task, status: TaskStatus) -> None:
@@ -69,6 +74,7 @@ class UsageRecorder:
         await self._read_tasks()  # rates need an earlier reading
         try:
             while True:
+                # The margin keeps a sleep that ends slightly early from sampling the same step twice.
                 end = (now_unix_ms() + _STEP_MS // 10) // _STEP_MS * _STEP_MS + _STEP_MS
                 await asyncio.sleep((end - now_unix_ms()) / 1000)
                 tasks = await self._read_tasks()
@@ -84,19 +90,23 @@ class UsageRecorder:
             containers = await self._runtime.stats()
         except (LinkLost, LinkRefused):
             return []  # `NodeHealth` reports it
-        now, before, found = now_unix_ms(), self._counters, []
-        self._counters = {item.id: (item.cpu_usage_ns, now) for item in containers}
+        now = now_unix_ms()
+        before = self._counters
+        found = []
+        self._counters = {item.id: _Counter(item.cpu_usage_ns, now) for item in containers}
         for item in containers:
             if controller := self._controllers.get(item.id):
-                cores = _cores(before.get(item.id, (0, item.started_at_unix_ms)), self._counters[item.id])
+                at_start = _Counter(0, item.started_at_unix_ms)
+                cores = _cores(before.get(item.id, at_start), self._counters[item.id])
                 found.append((controller.task, Reading(cores, item.memory_working_set_bytes)))
         return found
 
     def _read_node(self) -> Reading:
         # See proc_stat(5). Idle, waiting and stolen time is not usage.
         ticks = [int(word) for word in Path("/proc/stat").read_text(encoding="ascii").split(maxsplit=8)[1:8]]
-        busy_ns = (sum(ticks) - ticks[3] - ticks[4]) * 1e9 / os.sysconf("SC_CLK_TCK")
-        before, self._node_counter = self._node_counter, (busy_ns, now_unix_ms())
+        user, nice, system, _idle, _waiting, interrupts, soft_interrupts = ticks
+        busy_ns = (user + nice + system + interrupts + soft_interrupts) * 1e9 / os.sysconf("SC_CLK_TCK")
+        before, self._node_counter = self._node_counter, _Counter(busy_ns, now_unix_ms())
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         memory = {words[0]: int(words[1]) * 1024 for words in map(str.split, lines)}
         self._disk_size_bytes = used_bytes = 0
@@ -139,4 +149,5 @@ class UsageRecorder:
 
 def _cores(before: _Counter, now: _Counter) -> float:
     # A container that has only just started would show a meaningless peak.
-    return max(now[0] - before[0], 0) / (max(now[1] - before[1], 1000) * 1e6)
+    elapsed_ms = max(now.at_unix_ms - before.at_unix_ms, 1000)
+    return max(now.cpu_ns - before.cpu_ns, 0) / (elapsed_ms * 1e6)

@@ -44,13 +44,18 @@ class _Tier:
         if step < self.first or not self.columns[0]:
             self.first = step
         length = step - self.first + 1
-        for index, (column, value) in enumerate(zip(self.columns, (reading.cores, *reading), strict=False)):
+        for column in self.columns:
             del column[length:]  # the clock was set back
             column.extend([0.0] * (length - len(column)))
-            column[-1] = max(column[-1], value) if index else column[-1] + value
+        sums, *peaks = self.columns
+        sums[-1] += reading.cores
+        for column, value in zip(peaks, reading, strict=False):
+            column[-1] = max(column[-1], value)
 
     def expire(self, now_unix_ms: int) -> None:
-        if (count := (now_unix_ms - self.kept_ms) // self.step_ms - 1 - self.first) > 0:
+        oldest_step = (now_unix_ms - self.kept_ms) // self.step_ms - 1
+        count = oldest_step - self.first
+        if count > 0:
             self.first += count
             for column in self.columns:
                 del column[:count]
@@ -80,7 +85,8 @@ class _Track:
     def series(self, call: UsageCall, lifetime: UsageSeries) -> UsageSeries:
         """Returns the requested steps. CPU is averaged over the part of each step that lies within `lifetime`."""
         fine, coarse = self.tiers
-        tier = coarse if call.step_ms % coarse.step_ms == 0 and call.since_unix_ms % coarse.step_ms == 0 else fine
+        fits_coarse = call.step_ms % coarse.step_ms == 0 and call.since_unix_ms % coarse.step_ms == 0
+        tier = coarse if fits_coarse else fine
         # A requested step covers `width` values of a column, and the first one begins at the index `offset`.
         width = max(call.step_ms // tier.step_ms, 1)
         offset = call.since_unix_ms // tier.step_ms - tier.first
@@ -119,24 +125,29 @@ class UsageHistory:
             self._latest[task.service_id, task.id] = reading
             services.setdefault(task.service_id, []).append((task, reading))
         for service_id, members in services.items():
-            cores, memory = sum(item.cores for _, item in members), [item.memory_bytes for _, item in members]
+            cores = sum(item.cores for _, item in members)
+            memory = [item.memory_bytes for _, item in members]
             self._track(members[0][0], "").add(at_unix_ms, Reading(cores, sum(memory)))
             self._latest[service_id, ""] = Reading(cores, max(memory))
         self._expire(at_unix_ms)
 
     def record_end(self, task: Task, status: TaskStatus) -> None:
         """Notes how a task ended. A task that was killed for its memory had reached its limit, if only briefly."""
-        track, at_unix_ms = self._track(task, task.id), status.timestamp_unix_ms // _STEP_MS * _STEP_MS
+        track = self._track(task, task.id)
+        at_unix_ms = status.timestamp_unix_ms // _STEP_MS * _STEP_MS
         limit = task.spec.resources.limits.memory_bytes if status.reason == FAILURE_REASON_OOM else 0
         track.add(max(at_unix_ms, track.about.until_unix_ms - _STEP_MS), Reading(0, limit))
         track.about.failure = status.reason
         self._latest.pop((task.service_id, task.id), None)
 
     def _track(self, task: Task, task_id: str) -> _Track:
-        if (key := (task.service_id, task_id)) not in self._tracks:
+        key = (task.service_id, task_id)
+        if key not in self._tracks:
             about = UsageSeries(service_id=task.service_id, stack_id=task.stack_id)
             if task_id:
-                about.task_id, about.service_name, about.slot = task_id, task.service_name, task.slot
+                about.task_id = task_id
+                about.service_name = task.service_name
+                about.slot = task.slot
             self._tracks[key] = _Track(about)
         return self._tracks[key]
 
@@ -147,9 +158,11 @@ class UsageHistory:
         for key in sorted(self._tracks.keys() - self._latest.keys(), key=lambda key: -self._until(key)):
             for tier in self._tracks[key].tiers:
                 tier.expire(now_unix_ms)
-            if self._tracks[key].tiers[-1].columns[0]:
-                ranks[key[0]] += 1
-                ranked.append((ranks[key[0]], -self._until(key), key))
+            has_readings = bool(self._tracks[key].tiers[-1].columns[0])
+            if has_readings:
+                service_id, _ = key
+                ranks[service_id] += 1
+                ranked.append((ranks[service_id], -self._until(key), key))
             else:
                 del self._tracks[key]
         for *_, key in sorted(ranked)[defaults.USAGE_FINISHED_SERIES :]:
@@ -160,8 +173,10 @@ class UsageHistory:
 
     def answer(self, call: UsageCall, now_unix_ms: int) -> UsageResult:
         """Returns the node's series, and those that the call selects."""
-        result, node = UsageResult(), self._tracks[_NODE].about
-        latest = self._latest if now_unix_ms - node.until_unix_ms < 3 * _STEP_MS else {}
+        result = UsageResult()
+        node = self._tracks[_NODE].about
+        is_recent = now_unix_ms - node.until_unix_ms < 3 * _STEP_MS
+        latest = self._latest if is_recent else {}
         for key, track in self._tracks.items():
             if key != _NODE and not _is_selected(track.about, call):
                 continue

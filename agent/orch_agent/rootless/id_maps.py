@@ -36,7 +36,10 @@ def delegated(path: Path, uid: int) -> list[Range]:
     for line in lines:
         owner, _, numbers = line.strip().partition(":")
         first, _, count = numbers.partition(":")
-        if owner in names and first.isdigit() and count.isdigit() and int(count):
+        if owner not in names:
+            continue
+        are_numbers = first.isdigit() and count.isdigit()
+        if are_numbers and int(count) > 0:
             ranges.append(Range(int(first), int(count)))
     return ranges
 

@@ -70,7 +70,8 @@ class PortForwarder:
             if desired != done or time.monotonic() - done_at > RECONCILE_INTERVAL_S:
                 try:
                     await asyncio.to_thread(self.reconcile, desired)
-                    done, done_at = desired, time.monotonic()
+                    done = desired
+                    done_at = time.monotonic()
                     self._report(self.reasons(published))
                 except (OSError, ValueError) as error:
                     log.warning("ports.not_forwarded", why=str(error), then="retrying")

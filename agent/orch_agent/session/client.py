@@ -167,17 +167,21 @@ class SessionClient:
         loop = asyncio.get_running_loop()
         redirected = 0
         while not self._closing.is_set():
-            started_at, address = loop.time(), self._managers.next()
-            leader, turn_s = "", 0.0
+            started_at = loop.time()
+            address = self._managers.next()
+            leader = ""
+            turn_s = 0.0
             self._reconnect_requested.clear()  # A request that comes during this attempt applies to the next one.
             try:
                 with CancellationGuard():
                     await self._run_session(address)
             except _SessionBroken as broken:
-                self.status.last_error, leader = str(broken), broken.leader
+                self.status.last_error = str(broken)
+                leader = broken.leader
             finally:
                 if self.status.connected:
-                    self.status.connected, turn_s = False, self._timing.turn_s()
+                    self.status.connected = False
+                    turn_s = self._timing.turn_s()
                     self._reporter.session_ended()
                     self._worker.session_lost()
             log.info("session.ended", manager=address, why=self.status.last_error, leader=leader or "unknown")
@@ -186,7 +190,8 @@ class SessionClient:
             if self._outdated.is_set():  # The manager has not failed.
                 await self._back_off(turn_s)
                 continue
-            if leader and leader != address and redirected < MAX_REDIRECTS:
+            is_redirect = leader not in ("", address)
+            if is_redirect and redirected < MAX_REDIRECTS:
                 redirected += 1
                 self._managers.set_leader(leader)
                 await self._back_off(turn_s)  # A leader that hands over redirects all its nodes at once.
@@ -230,13 +235,16 @@ class SessionClient:
     async def _attach(self, stream: _Stream) -> None:
         loop = asyncio.get_running_loop()
         self._initial_description = self._description()
+        detached_for_ms = 0  # means that the node has had no leader yet
+        if self._lost_at_s is not None:
+            detached_for_ms = 1 + round((loop.time() - self._lost_at_s) * 1000)
         opening = dispatcher.SessionOpen(
             node_id=self._node_id,
             description=self._initial_description,
             highest_term=self.status.highest_term,
             version=VERSION,
             running_tasks=self._worker.running_task_ids(),
-            detached_for_ms=0 if self._lost_at_s is None else 1 + round((loop.time() - self._lost_at_s) * 1000),
+            detached_for_ms=detached_for_ms,
         )
         wait_s = self._timing.attach_wait_s(is_connected=False)
         try:
@@ -288,7 +296,10 @@ class SessionClient:
             group.create_task(self._end_when_outdated())
             if self._traffic is not None:
                 group.create_task(_send_held(self._traffic, outgoing))
-            while isinstance(message := await stream.read(), dispatcher.ManagerMessage):
+            while True:
+                message = await stream.read()
+                if not isinstance(message, dispatcher.ManagerMessage):
+                    raise _SessionBroken("the manager ended the session")
                 self._check_term(message.term)
                 self._heard_at_s = asyncio.get_running_loop().time()
                 silence.reschedule(None)
@@ -302,12 +313,7 @@ class SessionClient:
                     case "traffic_drained":
                         self._worker.mark_drained(message.traffic_drained)
                     case "heartbeat":
-                        ack = message.heartbeat
-                        self._timing.update(ack.period_ms, ack.nodes, self._heard_at_s, is_answer=ack.sequence > 0)
-                        self._heartbeat_news.set()
-                        self._measured_task_ids = ack.measured_task_ids if ack.sequence else self._measured_task_ids
-                        self._worker.leader_reports(cannot_write=ack.cannot_write)
-                        self._handler.managers_changed(ack.managers)
+                        self._handle_heartbeat_ack(message.heartbeat)
                     case "call":
                         group.create_task(self._handle_call(message.call, outgoing))
                     case "relay":
@@ -316,7 +322,15 @@ class SessionClient:
                         self._handler.node_changed(message.node)
                     case "end":
                         self._handle_end(message.end)
-            raise _SessionBroken("the manager ended the session")
+
+    def _handle_heartbeat_ack(self, ack: dispatcher.HeartbeatAck) -> None:
+        is_answer = ack.sequence > 0  # The leader also sends one unasked, when the period or the managers change.
+        self._timing.update(ack.period_ms, ack.nodes, self._heard_at_s, is_answer=is_answer)
+        self._heartbeat_news.set()
+        if is_answer:
+            self._measured_task_ids = ack.measured_task_ids
+        self._worker.leader_reports(cannot_write=ack.cannot_write)
+        self._handler.managers_changed(ack.managers)
 
     def _check_term(self, term: int) -> None:
         if term < self.status.highest_term:
@@ -333,27 +347,34 @@ class SessionClient:
     async def _send_heartbeats(
         self, outgoing: asyncio.Queue[dispatcher.AgentMessage], silence: asyncio.Timeout
     ) -> None:
+        """Sends heartbeats on time, even if HAProxy or the supervisor is slow to provide their counters."""
         loop = asyncio.get_running_loop()
         counting: asyncio.Task[dispatcher.Heartbeat] | None = None
         async with TaskGroup() as group:
             for sequence in itertools.count(1):
-                with suppress(TimeoutError):
-                    while not (counting and counting.done()):
-                        self._heartbeat_news.clear()
-                        async with asyncio.timeout_at(self._timing.heartbeat_due_s):
-                            await self._heartbeat_news.wait()
-                counting, heartbeat = counting or group.create_task(self._measure()), dispatcher.Heartbeat()
+                await self._until_heartbeat_due(counting)
+                if counting is None:
+                    counting = group.create_task(self._measure())
                 await asyncio.wait([counting], timeout=TRAFFIC_WAIT_S)
                 if counting.done():
                     heartbeat = counting.result()
                     counting = None
                 else:
+                    heartbeat = dispatcher.Heartbeat()
                     counting.add_done_callback(lambda _: self._heartbeat_news.set())
                 give_up_s = self._timing.heartbeat_sent(loop.time())
-                if silence.when() is None:
+                if silence.when() is None:  # The oldest unanswered heartbeat sets the deadline.
                     silence.reschedule(give_up_s)
                 heartbeat.sequence = sequence
                 await outgoing.put(dispatcher.AgentMessage(heartbeat=heartbeat))
+
+    async def _until_heartbeat_due(self, late_counters: asyncio.Task[dispatcher.Heartbeat] | None) -> None:
+        """Waits for the next heartbeat's time, or for the counters that missed the last one."""
+        with suppress(TimeoutError):
+            while late_counters is None or not late_counters.done():
+                self._heartbeat_news.clear()
+                async with asyncio.timeout_at(self._timing.heartbeat_due_s):
+                    await self._heartbeat_news.wait()
 
     async def _measure(self) -> dispatcher.Heartbeat:
         traffic = cpu = None
@@ -433,12 +454,17 @@ def _leader(errors: BaseExceptionGroup) -> str:
     return ""
 
 
+def _is_untrusted(error: grpc.aio.AioRpcError) -> bool:
+    """Returns whether the manager's certificate was refused. gRPC says so only in its TLS library's text."""
+    return "CERTIFICATE_VERIFY_FAILED" in (error.details() or "")
+
+
 def _reason(errors: BaseExceptionGroup) -> str:
     reasons = []
     for error in errors.exceptions:
         if isinstance(error, BaseExceptionGroup):
             reasons.append(_reason(error))
-        elif isinstance(error, grpc.aio.AioRpcError) and "CERTIFICATE_VERIFY_FAILED" in (error.details() or ""):
+        elif isinstance(error, grpc.aio.AioRpcError) and _is_untrusted(error):
             reasons.append(
                 f"this node does not trust the manager's certificate ({error.details()}); if the cluster was "
                 f"restored from a backup that is older than a root CA rotation, {REJOIN}"

@@ -44,7 +44,8 @@ class RefusalReporter:
 
     def _record(self, entry: AuditEntry) -> None:
         if entry.denial:
-            caller, now_s = str(entry.caller), time.monotonic()
+            caller = str(entry.caller)
+            now_s = time.monotonic()
             if self._limit.delay_s(caller, now_s):
                 return
             self._limit.charge(caller, now_s)

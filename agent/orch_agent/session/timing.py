@@ -18,7 +18,11 @@ class SessionTiming:
         self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
         self.heartbeat_due_s = 0.0
         self._period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
-        self._nodes, self._spread_s, self._has_timed_out = 0, 0.0, False
+        #: The size of the cluster, or 0 while it is unknown.
+        self._nodes = 0
+        #: The time over which the nodes spread their attempts. It is 0 in a small cluster.
+        self._spread_s = 0.0
+        self._has_timed_out = False
         self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
         #: The first backoff after the next session. It grows while one leader's sessions keep breaking early.
         self._session_backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
@@ -34,15 +38,19 @@ class SessionTiming:
 
     def update(self, period_ms: int, nodes: int, now_s: float, *, is_answer: bool = True) -> None:
         """Records what the leader has said. Only an answer may put the next heartbeat off: it has a new deadline."""
-        self._period_s = max(period_ms / 1000, 0.1) if period_ms else self._period_s
-        self._nodes, self._spread_s, self._has_timed_out = nodes, reconnect_spread_s(nodes), False
+        if period_ms:
+            self._period_s = max(period_ms / 1000, 0.1)
+        self._nodes = nodes
+        self._spread_s = reconnect_spread_s(nodes)
+        self._has_timed_out = False
         due_s = now_s + self._period_s
         self.heartbeat_due_s = due_s if is_answer else min(due_s, self.heartbeat_due_s)
 
     def guess_size(self, nodes: int) -> None:
         """Takes a follower's count of nodes, which includes those that are down, until a leader gives its own."""
         if nodes and not self._nodes:
-            self._nodes, self._spread_s = nodes, reconnect_spread_s(nodes)
+            self._nodes = nodes
+            self._spread_s = reconnect_spread_s(nodes)
 
     def attach_timed_out(self) -> None:
         """Backs off further, unless the cluster is known to be small: the manager may be in a storm of attempts."""

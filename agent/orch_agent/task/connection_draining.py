@@ -94,8 +94,10 @@ def has_clients(pid: int, ignored: Collection[IPv4Network | IPv6Network] = ()) -
             port = local.rpartition(":")[2]
             if state == _LISTEN:
                 listening.add(port)
-            elif state in _OPEN and port not in connected and not any(_address(remote) in each for each in ignored):
-                connected.add(port)
+            elif state in _OPEN and port not in connected:
+                is_ignored = any(_address(remote) in each for each in ignored)
+                if not is_ignored:
+                    connected.add(port)
     return not listening.isdisjoint(connected)
 
 

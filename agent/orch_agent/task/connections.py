@@ -36,8 +36,10 @@ async def _connect(connection: socket.socket, address: str, port: int) -> None:
     while (result := connection.connect_ex((address, port))) in (errno.EINPROGRESS, errno.EALREADY):
         if result == errno.EALREADY:  # the server's backlog is full, and the kernel retries after a second
             await asyncio.sleep(_RETRY_S)
-    if result or connection.getsockname()[1] == port:  # a socket that draws its target's port connects to itself
-        raise OSError(result or errno.ECONNREFUSED, "")
+    if result:
+        raise OSError(result, "")
+    if connection.getsockname()[1] == port:  # a socket that draws its target's port connects to itself
+        raise OSError(errno.ECONNREFUSED, "")
 
 
 async def connect_inside(namespace: str | None, addresses: Iterable[str], port: int) -> socket.socket:

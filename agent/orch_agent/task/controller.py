@@ -3,6 +3,9 @@
 The states are Swarm's: ACCEPTED, PREPARING, READY, STARTING, RUNNING, and finally COMPLETE, SHUTDOWN, FAILED or
 REJECTED. The observed state only moves forward, and a task is never started twice. The controller learns of the
 container's exit from runtime events, or from the container list after the runtime reconnects.
+
+Containers outlive the agent, which may die between any two steps. A new controller therefore first works out where the
+previous one stopped, from the task's record, the runtime's container and the status that the leader knows.
 """
 
 from __future__ import annotations
@@ -81,7 +84,9 @@ class TaskController:
         self.drain = ConnectionDrain()
         self.start_gate = StartGate()
         self._kill_reason: TaskFailure | None = None
+        #: False while the final status could not be saved.
         self._is_written = True
+        #: True from READY until the task may start.
         self._is_waiting = False
         self._prepared_version = task.limits_version
         #: What the container has been given. Only standalone containers keep it up to date.
@@ -204,7 +209,8 @@ class TaskController:
         self.start_gate.open()
         self._pod.ended()
         if not self.is_finished:
-            self.status.error, self.status.reason = f"the agent failed: {error!r}", types.FAILURE_REASON_START
+            self.status.error = f"the agent failed: {error!r}"
+            self.status.reason = types.FAILURE_REASON_START
             self.tracker.advance(types.TASK_STATE_FAILED, "failed")
             self._context.records.try_write_status(self.task.id, self.status)
         with FaultBoundary(self.task.id):
@@ -218,38 +224,55 @@ class TaskController:
             self._finish(types.TASK_STATE_COMPLETE, "finished before the node restarted")
             return
         if self._existing is None:
-            if self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id:
-                # The previous agent died before the runtime recorded the container, so that has never run.
-                await wait_until(lambda: self._should_stop() or self._pod.may_start, self._pod.changed)
-                if self._should_stop():
-                    self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
-                    return
-                self.prepared = await self._prepare()
-                await self._start_container()
-            elif self.status.state >= types.TASK_STATE_STARTING or self.task.status.state >= types.TASK_STATE_STARTING:
-                self.status.state = max(self.status.state, self.task.status.state)
-                if is_standalone(self.task):
-                    self.tracker.record_loss(self.task.status.container)
-                raise TaskFailure(
-                    "the node lost the container (the node or its runtime was restarted); its exit status is unknown",
-                    types.FAILURE_REASON_LOST,
-                )
-            elif await self._prepare_and_wait():
-                await self._start()
-            else:
-                return
-        elif self._existing.exit is not None:
+            must_watch = await self._create_container()
+        else:
+            must_watch = await self._adopt_container(self._existing)
+        if must_watch:
+            self.start_gate.open()
+            await self._watch()
+
+    async def _create_container(self) -> bool:
+        """Starts a task that has no container. Returns False if it was stopped first."""
+        if self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id:
+            return await self._repeat_start()
+        # After a reboot the record is gone, and only the leader knows that the task has started.
+        furthest_state = max(self.status.state, self.task.status.state)
+        if furthest_state >= types.TASK_STATE_STARTING:
+            self.status.state = furthest_state
+            if is_standalone(self.task):
+                self.tracker.record_loss(self.task.status.container)
+            raise TaskFailure(
+                "the node lost the container (the node or its runtime was restarted); its exit status is unknown",
+                types.FAILURE_REASON_LOST,
+            )
+        if not await self._prepare_and_wait():
+            return False
+        await self._start()
+        return True
+
+    async def _repeat_start(self) -> bool:
+        """The previous agent died before the runtime recorded the container, so that has never run."""
+        await wait_until(lambda: self._should_stop() or self._pod.may_start, self._pod.changed)
+        if self._should_stop():
+            self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
+            return False
+        self.prepared = await self._prepare()
+        await self._start_container()
+        return True
+
+    async def _adopt_container(self, existing: ContainerView) -> bool:
+        """Takes over from the previous agent. Returns False if the container has already stopped as requested."""
+        if existing.exit is not None:
             if self._should_stop():
-                self.tracker.record_exit(self._existing.exit)
+                self.tracker.record_exit(existing.exit)
                 self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
-                return
-            self.container_exited(self._existing.exit)
-        elif is_standalone(self.task) and not self._existing.started_at_unix_ms:
+                return False
+            self.container_exited(existing.exit)
+        elif is_standalone(self.task) and not existing.started_at_unix_ms:
             # The previous agent died while clients were attaching.
             started = await self._context.runtime.start(self.task.id)
             self.status.container.started_at_unix_ms = started.started_at_unix_ms
-        self.start_gate.open()
-        await self._watch()
+        return True
 
     async def _prepare_and_wait(self) -> bool:
         """Prepares the task and waits until its desired state is RUNNING. Returns False if it was stopped first."""
@@ -268,6 +291,7 @@ class TaskController:
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         self._is_waiting = True
         await wait_until(lambda: self._should_stop() or self._may_start(), self._pod.changed)
+        # A copy may have the writable layer open, and two mounts of it would corrupt it.
         while container_key(self.task) in self._context.open_layers and not self._should_stop():
             await run_unless(self._context.open_layers.wait(container_key(self.task)), self._wait_for_stop_request())
         if self._should_stop():
@@ -284,7 +308,8 @@ class TaskController:
         # preparation must produce the same result.
         assert self._dependencies is not None
         await self._context.open_layers.wait(container_key(self.task))
-        self._prepared_version, self._resources = self.task.limits_version, self.task.spec.resources
+        self._prepared_version = self.task.limits_version
+        self._resources = self.task.spec.resources
         prepared = await self._context.preparer.prepare(self.task, self._dependencies)
         if is_standalone(self.task):
             self.status.image_id = prepared.image_id
@@ -348,7 +373,9 @@ class TaskController:
             await run_unless(self._run_post_start_hooks(), self._wait_for_stop_request())
         if self.prepared.health is not None and is_standalone(self.task):
             self.status.health.state = self.status.health.state or types.HEALTH_STATE_STARTING
-        if (self.prepared.health is None or is_standalone(self.task)) and not self._should_stop():
+        # The health of a standalone container is only reported.
+        awaits_health = self.prepared.health is not None and not is_standalone(self.task)
+        if not awaits_health and not self._should_stop():
             self._mark_running("started")
         elif self.status.state == types.TASK_STATE_STARTING and not self._should_stop():
             self.status.message = "starting: waiting for the health check to pass"
@@ -391,16 +418,20 @@ class TaskController:
         while True:
             await wait_until(lambda: self.task.limits_version != self.status.limits.version, self._pod.changed)
             task = self.task
-            result = await (self._change(task) if is_standalone(task) else set_limits(self._context.runtime, task))
+            if is_standalone(task):
+                result = await self._update_standalone(task)
+            else:
+                result = await set_limits(self._context.runtime, task)
             self.status.limits.CopyFrom(result)
             if not self.status.limits.error and not is_standalone(self.task):
                 self.tracker.set_message("limits changed", self.tracker.notice())
             self._context.records.try_write_status(self.task.id, self.status)
             self.tracker.report()
 
-    async def _change(self, task: objects.Task) -> types.LimitsStatus:
+    async def _update_standalone(self, task: objects.Task) -> types.LimitsStatus:
         if task.spec.resources != self._resources:
-            if (result := await set_limits(self._context.runtime, task)).error:
+            result = await set_limits(self._context.runtime, task)
+            if result.error:
                 return result
             self._resources = task.spec.resources
         return types.LimitsStatus(version=task.limits_version, error=await self._change_networks(task))
@@ -409,7 +440,8 @@ class TaskController:
         """Returns why the change failed, or an empty string."""
         try:
             if task.spec.container.namespaces.network != "host":
-                previous, self._dependencies = self.dependencies, self._context.preparer.dependencies(task)
+                previous = self.dependencies
+                self._dependencies = self._context.preparer.dependencies(task)
                 await self._context.preparer.networks.reattach(task, self._dependencies, previous.networks)
                 self._context.records.write_task(task, self._dependencies)
         except (TaskFailure, OSError) as error:
@@ -474,13 +506,13 @@ class TaskController:
             self._finish(types.TASK_STATE_COMPLETE, "finished", OOM_NOTICE if exit_status.oom_killed else "")
 
     def _fail(self, failure: TaskFailure) -> None:
-        failed = self.status.state >= types.TASK_STATE_STARTING
-        state = types.TASK_STATE_FAILED if failed else types.TASK_STATE_REJECTED
+        has_started = self.status.state >= types.TASK_STATE_STARTING
+        state = types.TASK_STATE_FAILED if has_started else types.TASK_STATE_REJECTED
         self.status.error = str(failure)
         self.status.reason = failure.reason
-        if failed:
+        if has_started:
             self.status.output = last_output(self._context.storage.log_path(container_key(self.task)))
-        self._finish(state, "failed" if failed else "rejected")
+        self._finish(state, "failed" if has_started else "rejected")
 
     def _finish(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
         # Detach before reporting, so that the next task with this address attaches afterwards.

@@ -28,7 +28,9 @@ class DeviceHooks:
     """
 
     def __init__(self, task_id: str, bundle: Path, turn: asyncio.Lock) -> None:
-        self._task_id, self._config, self._turn = task_id, bundle / "config.json", turn
+        self._task_id = task_id
+        self._config = bundle / "config.json"
+        self._turn = turn
 
     async def before_start(self, hooks: Mapping[str, list[Any]]) -> None:
         """Waits for the hooks of tasks that have ended, and saves this one's. Raises OSError."""
@@ -61,8 +63,9 @@ class DeviceHooks:
         state |= {"ociVersion": OCI_VERSION, "id": self._task_id, "bundle": str(self._config.parent)}
         for hook in hooks:
             try:
-                why = f"it exited with {code}" if (code := await _execute(hook, json.dumps(state).encode())) else ""
-            except OSError as error:
+                code = await _execute(hook, json.dumps(state).encode())
+                why = f"it exited with {code}" if code else ""
+            except OSError as error:  # including TimeoutError, which has no text
                 why = error.strerror or f"it took more than {hook['timeout']} s"
             if why:
                 log.warning("task.device_hook_failed", task=self._task_id, hook=hook["path"], why=why)

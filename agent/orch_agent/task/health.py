@@ -61,7 +61,8 @@ def plan_health(
     test = tuple(config.test) or (image.test if image else ())
     command: tuple[str, ...]
     if has_port_check(config):
-        command, image = (), None  # the image's timing was chosen for its own test
+        command = ()
+        image = None  # the image's timing was chosen for its own test
     elif not test or test[0] == "NONE":
         return None
     elif test[0] == "CMD":
@@ -87,12 +88,7 @@ def plan_health(
         path=config.http.path,
         interval_s=interval("interval_ms", image.interval_s if image else None, defaults.HEALTH_INTERVAL_MS),
         timeout_s=seconds("timeout_ms", image.timeout_s if image else None, defaults.HEALTH_TIMEOUT_MS),
-        retries=(
-            config.retries
-            if config.HasField("retries")
-            else (image.retries if image else None) or defaults.HEALTH_RETRIES
-        )
-        or 1,
+        retries=_retries(config, image),
         start_period_s=seconds(
             "start_period_ms", image.start_period_s if image else None, defaults.HEALTH_START_PERIOD_MS
         ),
@@ -100,6 +96,14 @@ def plan_health(
             "start_interval_ms", image.start_interval_s if image else None, defaults.HEALTH_START_INTERVAL_MS
         ),
     )
+
+
+def _retries(config: types.HealthConfig, image: HealthCheck | None) -> int:
+    if config.HasField("retries"):
+        return config.retries or 1
+    if image and image.retries:
+        return image.retries
+    return defaults.HEALTH_RETRIES
 
 
 def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str, age_s: float) -> HealthView:
@@ -184,7 +188,8 @@ async def run_next_probe(
         except LinkRefused as error:
             if error.kind not in _OWN_REFUSALS:
                 return _after_skipped_probe(container_id, view, str(error))
-            passed, output = False, str(error)
+            passed = False
+            output = str(error)
         else:
             passed = probe.exit_code == 0 and not probe.timed_out
             output = probe.output if not probe.timed_out else f"timed out after {plan.timeout_s:g} s"

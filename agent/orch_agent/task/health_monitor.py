@@ -47,7 +47,7 @@ class HealthMonitor:
         tracker = self._tracker
         if self._is_standalone:
             self._health = HealthView(tracker.status.health.state, tracker.status.health.failing_streak)
-        elif tracker.status.state >= types.TASK_STATE_RUNNING:
+        elif tracker.status.state >= types.TASK_STATE_RUNNING:  # it was healthy under the previous agent
             self._health = HealthView(types.HEALTH_STATE_HEALTHY)
         while True:
             before = self._health
@@ -78,6 +78,7 @@ class HealthMonitor:
             self._health = replace(before, was_probed=True)
             return
         self._tracker.record_health(health)
+        # A container that stays unhealthy would otherwise be reported after every probe.
         is_settled = health.state == before.state == types.HEALTH_STATE_UNHEALTHY
         if not is_settled and (health.state, health.failing_streak) != (before.state, before.failing_streak):
             self._records.try_write_status(self._task_id, self._tracker.status)

@@ -64,6 +64,7 @@ class TaskImages:
             with contextlib.suppress(TaskFailure):
                 return await asyncio.to_thread(self.resolve, task)
         desired = spec.image_digest or spec.image
+        # An image that is pinned by its ID cannot be pulled, so only another node can provide it.
         is_local = "@" not in desired and bool(spec.image_digest)
         if spec.pull_policy == "never":
             return await asyncio.to_thread(self.resolve, task)

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -40,6 +40,13 @@ class KeptContainer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     assigned_in: str = ""
 
 
+class _Holder(NamedTuple):
+    """The run that has a container's files. The ID is empty while they are being removed."""
+
+    task_id: str
+    released: asyncio.Event
+
+
 _Delete = Callable[[str, KeptContainer], None]
 
 
@@ -51,9 +58,9 @@ class KeptContainers:
         self._root = root
         #: By `container_key`. Only the event loop changes it. Threads must iterate over a copy.
         self.records = {path.name: _read(path) for path in root.iterdir() if not path.name.startswith(".")}
-        self._on_disk, self._disk_lock = dict(self.records), threading.Lock()
-        #: The ID of the task that has each container's files, and the event of their release.
-        self._holders: dict[str, tuple[str, asyncio.Event]] = {}
+        self._on_disk = dict(self.records)
+        self._disk_lock = threading.Lock()
+        self._holders: dict[str, _Holder] = {}
         self.open_layers = OpenLayers()
         self._removals: dict[str, asyncio.Task[None]] = {}
 
@@ -78,13 +85,16 @@ class KeptContainers:
 
     async def acquire(self, key: str, task_id: str) -> None:
         """Waits until no other run has a container's files. Two mounts of one writable layer would corrupt it."""
-        while (holder := self._holders.setdefault(key, (task_id, asyncio.Event())))[0] != task_id:
-            await holder[1].wait()
+        while True:
+            holder = self._holders.setdefault(key, _Holder(task_id, asyncio.Event()))
+            if holder.task_id == task_id:
+                return
+            await holder.released.wait()
 
     def release(self, key: str, task_id: str) -> None:
         """Undoes `acquire`, if the task has the files."""
-        if key in self._holders and self._holders[key][0] == task_id:
-            self._holders.pop(key)[1].set()
+        if key in self._holders and self._holders[key].task_id == task_id:
+            self._holders.pop(key).released.set()
 
     def note_assigned(self, keys: Collection[str], assigned_in: str, group: TaskGroup) -> None:
         """Updates the records of containers that a leader assigns for the first time."""
@@ -117,6 +127,7 @@ class KeptContainers:
         await self.acquire(key, "")
         await self.open_layers.wait(key)
         with FaultBoundary(key):
+            # Otherwise the container would count as a user of the anonymous volumes that go with it.
             kept = self.records[key] = replace(self.records[key], volumes=[])
             await run_for_client(f"container {kept.name}", partial(delete, key, kept))
             del self.records[key]

@@ -125,7 +125,9 @@ class LogReader:
 
     async def read_newest(self, count: int) -> tuple[int, list[LogEntry]]:
         """Reads to the end, but parses only the last `count` records. Returns how many it skipped, and the records."""
-        newest, total, end = deque[bytes](maxlen=count), 0, self._present_end()
+        newest = deque[bytes](maxlen=count)
+        total = 0
+        end = self._present_end()
         while self._bytes_read <= end and (lines := self._read_lines()) is not None:
             newest.extend(lines)
             total += len(lines)
@@ -161,7 +163,8 @@ class LogReader:
                     newer.close()
                 else:
                     self.close()
-                    self._handle, self._partial_line = newer, b""
+                    self._handle = newer
+                    self._partial_line = b""
                     continue
             self._bytes_read += len(data)
             lines = (self._partial_line + data).split(b"\n")
@@ -243,11 +246,14 @@ def matching_records(reader: LogReader, options: node_calls.LogsOptions) -> Iter
 def _last_lines(records: Iterable[LogEntry], count: int) -> Iterator[LogEntry]:
     """Yields the records of the last ``count`` lines, up to `LOG_TAIL_BYTES`. A split line counts once."""
     tail: deque[tuple[int, LogEntry]] = deque()  # (line number, record)
-    unfinished: dict[str, int] = {}
+    unfinished: dict[str, int] = {}  # the number of the line that each stream continues
     lines = size_bytes = last_omitted = 0
     for record in records:
-        if not (number := unfinished.pop(record.stream, 0)):
-            number = lines = lines + 1
+        if record.stream in unfinished:
+            number = unfinished.pop(record.stream)
+        else:
+            lines += 1
+            number = lines
         if not record.line.endswith(b"\n"):
             unfinished[record.stream] = number
         tail.append((number, record))
@@ -256,14 +262,16 @@ def _last_lines(records: Iterable[LogEntry], count: int) -> Iterator[LogEntry]:
             number, oldest = tail.popleft()
             size_bytes -= len(oldest.line) + _RECORD_OVERHEAD_BYTES
             last_omitted = max(last_omitted, number)
-    if tail and last_omitted > max(0, lines - count):
+    lacks_requested_lines = last_omitted > max(0, lines - count)
+    if tail and lacks_requested_lines:
         note = b"the tail is too large, so its start is omitted; leave out --tail to read everything"
         yield LogEntry(tail[0][1].timestamp_unix_ns, "orch", note)
     yield from (record for number, record in sorted(tail, key=lambda pair: pair[0]) if number > lines - count)
 
 
 def _next_chunk(records: Iterator[LogEntry]) -> list[LogEntry]:
-    chunk, size_bytes = [], 0
+    chunk = []
+    size_bytes = 0
     for record in islice(records, CHUNK_LINES):
         chunk.append(record)
         size_bytes += len(record.line)
@@ -329,17 +337,18 @@ async def _follow(
     with _watcher.in_use(), ExitStack() as stack:
         stack.callback(finishing.cancel)
         while True:
-            finished, is_idle = is_finished.is_set(), True
+            finished = is_finished.is_set()
+            is_idle = True
             # The watch comes before the read, so that no write falls between them.
             change = None if finished else _watcher.next_change(reader.path.parent)
             async for fresh in _fresh_records(reader, options.backlog_lines):
                 is_idle = False
                 if matching := [record for record in joiner.join(fresh) if _matches(record, options)]:
                     yield matching
-            if (finished or is_idle) and (
-                matching := [record for record in joiner.flush() if _matches(record, options)]
-            ):
-                yield matching
+            if finished or is_idle:  # The rest of an unfinished line may never come.
+                matching = [record for record in joiner.flush() if _matches(record, options)]
+                if matching:
+                    yield matching
             if finished:
                 return
             if is_idle and change is not None:

@@ -36,7 +36,8 @@ class LogWatcher:
             if not self._users and self._fd >= 0:
                 asyncio.get_running_loop().remove_reader(self._fd)
                 asyncio.get_running_loop().run_in_executor(None, os.close, self._fd)  # takes milliseconds
-                self._fd, self._changes = -1, {}
+                self._fd = -1
+                self._changes = {}
 
     def next_change(self, directory: Path) -> asyncio.Future[bool] | None:
         """Returns a shared future for the next change in a log's directory, or None if the caller has to poll."""
@@ -55,5 +56,7 @@ class LogWatcher:
 
     def _read(self) -> None:
         watches = inotify.read_watches(self._fd)
-        for watch in list(self._changes) if inotify.OVERFLOW in watches else watches & self._changes.keys():
+        if inotify.OVERFLOW in watches:  # Events were lost, so any log may have changed.
+            watches = set(self._changes)
+        for watch in watches & self._changes.keys():
             self._changes.pop(watch).set_result(True)

@@ -115,7 +115,8 @@ class TaskNetworks:
 
     def detach(self, task: objects.Task) -> None:
         """Schedules the task's detachment from its networks, ahead of later requests. Does not wait for it."""
-        if task.networks or not (task.spec.container.namespaces.network == "host" or task.partner_task_id):
+        has_own_namespace = task.spec.container.namespaces.network != "host" and not task.partner_task_id
+        if task.networks or has_own_namespace:
             detaching = asyncio.get_running_loop().create_task(
                 self._network.call(network_protocol.OP_DETACH, {"task_id": task.id}, retry=True)
             )

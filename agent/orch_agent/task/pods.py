@@ -30,7 +30,11 @@ class PodLink:
         #: The container's main process once it is started and healthy, otherwise 0.
         self.pid = 0
         self.task = Task()
-        self.is_closing = self.is_over = self._has_started = False
+        #: Whether its sharers have been told to stop.
+        self.is_closing = False
+        #: Whether its container is gone.
+        self.is_over = False
+        self._has_started = False
         self.sharers: set[PodLink] = set()
         #: The latest task of each sharer that has yet to run, by service name.
         self.awaited: dict[str, PodLink] = {}
@@ -62,12 +66,16 @@ class PodLink:
     @property
     def may_start(self) -> bool:
         """Whether the task has no partner, or one that is up."""
-        return self.partner is None or (bool(self.partner.pid) and not self.partner.is_closing)
+        if self.partner is None:
+            return True
+        return bool(self.partner.pid) and not self.partner.is_closing
 
     @property
     def must_stop(self) -> bool:
         """Whether its partner has ended, or is waiting for it to stop."""
-        return self.partner is not None and (self.partner.is_over or (self.partner.is_closing and self._has_started))
+        if self.partner is None:
+            return False
+        return self.partner.is_over or (self.partner.is_closing and self._has_started)
 
     def update(self, task: Task) -> None:
         """Notes a new desired state."""
@@ -84,7 +92,8 @@ class PodLink:
 
     def up(self, pid: int, on_complete: Callable[[], None]) -> list[str]:
         """Lets the sharers start, and calls `on_complete` once they have run. Returns the names of those awaited."""
-        self.pid, self._on_complete = pid, on_complete
+        self.pid = pid
+        self._on_complete = on_complete
         self.notify()
         return sorted(self.awaited)
 
@@ -96,7 +105,8 @@ class PodLink:
 
     def close(self) -> None:
         """Tells the sharers to stop."""
-        self.is_closing, self._on_complete = True, None
+        self.is_closing = True
+        self._on_complete = None
         self.notify()
 
     def ended(self, state: types.TaskState.ValueType = types.TASK_STATE_FAILED) -> None:
@@ -113,7 +123,8 @@ class PodLink:
 
     async def wait_for_turn(self) -> None:
         """Keeps a sharer serving while its stopping partner drains the pod's connections."""
-        if (partner := self.partner) is not None and partner.task.desired_state > types.TASK_STATE_RUNNING:
+        partner = self.partner
+        if partner is not None and partner.task.desired_state > types.TASK_STATE_RUNNING:
             await wait_until(lambda: partner.is_closing or self.is_over, self.changed)
 
     async def stop_sharers(self) -> None:
@@ -125,6 +136,7 @@ class PodLink:
         """Wakes whoever waits for this task, and completes its start if no sharer is awaited."""
         for link in (self, *self.sharers):
             link.changed.set()
-        if not self.awaited and (on_complete := self._on_complete) is not None:
+        on_complete = self._on_complete
+        if not self.awaited and on_complete is not None:
             self._on_complete = None
             on_complete()

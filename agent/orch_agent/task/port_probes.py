@@ -42,17 +42,20 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
             with await connect(port) as connection:
                 if not path:
                     return True, f"port {port} accepts connections"
-                loop, received = asyncio.get_running_loop(), b""
+                loop = asyncio.get_running_loop()
+                received = b""
                 headers = f"Host: localhost:{port}\r\nUser-Agent: orch-health\r\nAccept: */*\r\nConnection: close\r\n"
                 await loop.sock_sendall(connection, f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
                 for number in range(_MAX_READS):
                     if not (data := await loop.sock_recv(connection, _READ_BYTES)):
                         break
-                    if status and number >= _PROMPT_READS and len(data) < _READ_BYTES:
+                    if not status:
+                        received = (received + data)[:_READ_BYTES]
+                        if match := _STATUS.match(received):
+                            status = int(match[1])
+                            deadline.reschedule(loop.time() + min(timeout_s, _BODY_WAIT_S))
+                    elif number >= _PROMPT_READS and len(data) < _READ_BYTES:
                         await asyncio.sleep(_PAUSE_S)
-                    if not status and (match := _STATUS.match(received := (received + data)[:_READ_BYTES])):
-                        status = int(match[1])
-                        deadline.reschedule(loop.time() + min(timeout_s, _BODY_WAIT_S))
         failure = f"port {port} did not answer with HTTP"
     except TimeoutError:
         failure = f"port {port} did not answer within {timeout_s:g} s"
@@ -60,7 +63,10 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
         if error.errno in SHORTAGES:
             raise
         failure = describe_failure(error, port)
-    return 200 <= status < 400, f"GET {path} on port {port} returned status {status}" if status else failure
+    if not status:
+        return False, failure
+    # The status decides, even if the rest of the response was late or cut off.
+    return 200 <= status < 400, f"GET {path} on port {port} returned status {status}"
 
 
 @asynccontextmanager

@@ -121,10 +121,7 @@ class TaskRecords:
         for directory in sorted(self._root.iterdir()):
             try:
                 task = objects.Task.FromString((directory / _TASK_FILE).read_bytes())
-                needs_file = directory / _DEPENDENCIES_FILE
-                dependencies = (
-                    task_dependencies.from_bytes(needs_file.read_bytes()) if needs_file.exists() else TaskDependencies()
-                )
+                dependencies = _read_dependencies(directory / _DEPENDENCIES_FILE)
             except (OSError, DecodeError) as error:
                 log.warning("record.unreadable", task=directory.name, why=str(error))
                 files.remove_task_files(directory)
@@ -142,6 +139,12 @@ class TaskRecords:
                 )
             )
         return records
+
+
+def _read_dependencies(path: Path) -> TaskDependencies:
+    if not path.exists():
+        return TaskDependencies()  # a finished task has dropped them
+    return task_dependencies.from_bytes(path.read_bytes())
 
 
 def _read_status(path: Path) -> types.TaskStatus | None:

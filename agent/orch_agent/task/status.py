@@ -75,7 +75,8 @@ class StatusTracker:
         self.paused = existing is not None and existing.paused
         self.status.paused = self.paused and self.status.state == types.TASK_STATE_RUNNING
         self._oom_count = 0
-        self._summary, self._summary_is_warning = "started", False
+        self._summary = "started"
+        self._summary_is_warning = False
         self._port_problem = ""
         self.warnings = existing.warnings if existing is not None else ()
 
@@ -99,7 +100,8 @@ class StatusTracker:
 
     def set_message(self, summary: str, notice: str = "", *, is_warning: bool = False) -> None:
         """Sets the status message. Task lists show the notice, and the summary too if it is a warning."""
-        self._summary, self._summary_is_warning = summary, is_warning
+        self._summary = summary
+        self._summary_is_warning = is_warning
         self.status.message = f"{summary}; {notice}" if notice else summary
         self.status.notice = self.status.message if is_warning else notice
 

@@ -34,7 +34,8 @@ async def terminate(
     grace_s = requested.stop_grace_ms / 1000 if requested.HasField("stop_grace_ms") else prepared.stop_grace_s
     deadline = time.monotonic() + grace_s
     await _run_pre_stop_hooks(runtime, task, grace_s)
-    if (number := requested.stop_signal or prepared.stop_signal) != signal.SIGKILL:
+    number = requested.stop_signal or prepared.stop_signal
+    if number != signal.SIGKILL:
         await send_signal(runtime, task.id, number)
         await asyncio.wait({exited}, timeout=max(deadline - time.monotonic(), min(grace_s, LAST_GRACE_S)))
     while not exited.done():

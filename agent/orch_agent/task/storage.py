@@ -93,7 +93,8 @@ class TaskStorage:
     def retain_containers(self, local: Iterable[objects.Task], group: TaskGroup) -> None:
         """Starts removing the standalone containers that have neither an assigned task nor one among `local`."""
         if self.containers.records:
-            keys, assigned_in = set(map(container_key, self._assigned().tasks.values())), self._assigned_in()
+            keys = set(map(container_key, self._assigned().tasks.values()))
+            assigned_in = self._assigned_in()
             self.containers.note_assigned(keys, assigned_in, group)
             delete = partial(self._delete_container, assigned_in)
             self.containers.retain(keys.union(map(container_key, local)), group, delete)

@@ -22,7 +22,10 @@ class InUse:
         containers: KeptContainers,
         mount_points: MountPoints,
     ) -> None:
-        self._node, self._worker, self._containers, self._mount_points = node, worker, containers, mount_points
+        self._node = node
+        self._worker = worker
+        self._containers = containers
+        self._mount_points = mount_points
 
     def images(self) -> set[str]:
         """Returns the IDs of the images that containers and mounts need."""
@@ -43,9 +46,10 @@ class InUse:
     def volume_users(self, volume: str) -> list[str]:
         """Returns the names of the tasks and standalone containers that have a volume."""
         kept = self._containers.users(volume)
-        for task in list(self._worker().assigned.tasks.values()) if kept else ():
-            if task.service_id in kept:
-                kept[task.service_id] = task.service_name  # it may have been renamed
+        if kept:
+            for task in list(self._worker().assigned.tasks.values()):
+                if task.service_id in kept:
+                    kept[task.service_id] = task.service_name  # it may have been renamed
         return sorted({*self.mounting_tasks(volume), *kept.values()})
 
     def mounting_tasks(self, volume: str) -> list[str]:
@@ -58,6 +62,7 @@ class InUse:
         )
 
     def _mounts(self, controller: TaskController, volume: str) -> bool:
-        if (prepared := controller.prepared) and volume in prepared.volumes.values():
+        prepared = controller.prepared
+        if prepared and volume in prepared.volumes.values():
             return True  # its name may come from an earlier name of the node
         return mounts_volume(controller.task, volume, self._node())

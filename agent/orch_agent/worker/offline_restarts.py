@@ -60,9 +60,11 @@ def replacements(
     created = []
     for history in _by_slot(tasks).values():
         last = history[-1]
-        if not all(_has_ended(task) for task in history) or not _should_run(last) or last.id in acknowledged:
+        needs_task = all(map(_has_ended, history)) and _should_run(last)
+        if not needs_task or last.id in acknowledged:
             continue
-        if last.partner_task_id and (partner := _live_partner(last, partners)) != last.partner_task_id:
+        partner = _live_partner(last, partners) if last.partner_task_id else ""
+        if partner != last.partner_task_id:
             if partner:  # a new partner always gets its sharers
                 created.append(_replacement(last, _WITH_PARTNER, now_ms, new_id()))
                 created[-1].partner_task_id = partner
@@ -80,9 +82,11 @@ def replacements(
 def _live_partner(sharer: objects.Task, tasks: Sequence[objects.Task]) -> str:
     """Returns the ID of a sharer's partner if that is alive, or else of its replacement by this node, if any."""
     place = (partner_of(sharer.spec), sharer.stack_id, sharer.slot)
-    live = [task for task in tasks if (task.service_name, task.stack_id, task.slot) == place and _should_run(task)]
-    ids = [task.id for task in live if not _has_ended(task) and (task.replaces or task.id == sharer.partner_task_id)]
-    return sharer.partner_task_id if sharer.partner_task_id in ids else next(iter(ids), "")
+    in_place = [task for task in tasks if (task.service_name, task.stack_id, task.slot) == place]
+    live = [task for task in in_place if _should_run(task) and not _has_ended(task)]
+    if any(task.id == sharer.partner_task_id for task in live):
+        return sharer.partner_task_id
+    return next((task.id for task in live if task.replaces), "")
 
 
 def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: int, task_id: str) -> objects.Task:
@@ -90,7 +94,8 @@ def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: i
     now_ms = max(now_ms, old.meta.created_at_unix_ms + 1)
     task = objects.Task()
     task.CopyFrom(old)
-    task.id, task.replaces = task_id, old.id
+    task.id = task_id
+    task.replaces = old.id
     task.ClearField("handover_since_unix_ms")
     task.meta.Clear()
     task.meta.created_at_unix_ms = now_ms
@@ -117,10 +122,11 @@ def due_to_start(tasks: Sequence[objects.Task], *, offline_since_ms: int, now_ms
             if is_standalone(task) and not task.not_before_unix_ms:
                 continue  # the container has been created and is waiting for the user to start it
             others = [other for other in history if other.id != task.id]
-            all_ended = bool(others) and all(_has_ended(other) for other in others)
-            waits_ms = 0 if all_ended else max(map(restart.stop_wait_ms, history))
-            from_ms = task.not_before_unix_ms if all_ended else max(task.not_before_unix_ms, offline_since_ms)
-            if now_ms >= from_ms + waits_ms:
+            if others and all(map(_has_ended, others)):
+                due_ms = task.not_before_unix_ms
+            else:
+                due_ms = max(task.not_before_unix_ms, offline_since_ms) + max(map(restart.stop_wait_ms, history))
+            if now_ms >= due_ms:
                 due.append(task.id)
     return due
 

@@ -79,9 +79,7 @@ class StatusReporter:
 
     async def next_batch(self) -> dispatcher.StatusBatch:
         """Waits until updates are queued and no batch is in flight, then returns the next batch."""
-        while not (self._queued or self._replacements) or (
-            (self._in_flight or self._replacements_in_flight) and not self._ack_may_wait
-        ):
+        while not self._may_send():
             self._changed.clear()
             await self._changed.wait()
         self._batch += 1
@@ -90,7 +88,8 @@ class StatusReporter:
         )
         by_id = {item.task_id: item for item in replacements}
         # Only a finished task can be replaced, so the old task's status must be in the same batch.
-        first = {item.replaces: self._queued[item.replaces] for item in by_id.values() if item.replaces in self._queued}
+        replaced_ids = [item.replaces for item in replacements]
+        first = {task_id: self._queued[task_id] for task_id in replaced_ids if task_id in self._queued}
         # The leader would drop the status of a task that it does not know yet.
         ready = (
             task_id for task_id in {**first, **self._queued} if task_id in by_id or task_id not in self._replacements
@@ -102,7 +101,8 @@ class StatusReporter:
             del self._replacements[task_id]
         are_running = all(status.state == types.TASK_STATE_RUNNING for status in chosen.values())
         self._ack_may_wait = are_running and not by_id and not self._in_flight
-        self._in_flight, self._replacements_in_flight = self._in_flight | chosen, by_id
+        self._in_flight = self._in_flight | chosen
+        self._replacements_in_flight = by_id
         return dispatcher.StatusBatch(
             batch=self._batch,
             ack_may_wait=self._ack_may_wait,
@@ -110,6 +110,11 @@ class StatusReporter:
             updates=[dispatcher.TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in chosen.items()],
             replacements=by_id.values(),
         )
+
+    def _may_send(self) -> bool:
+        has_updates = bool(self._queued or self._replacements)
+        is_in_flight = bool(self._in_flight or self._replacements_in_flight)
+        return has_updates and (not is_in_flight or self._ack_may_wait)
 
     def _size_of(self, task_id: str) -> int:
         return self._queued[task_id].ByteSize() if task_id in self._queued else 0

@@ -1,4 +1,9 @@
-"""Runs a controller for each assigned task, adopts existing containers and removes stray ones."""
+"""Runs a controller for each assigned task, adopts existing containers and removes stray ones.
+
+The leader says what should run, and the supervisor says what does. Either may connect first, so no controller runs
+until the previous agent's containers have been adopted. Without a leader, the worker replaces finished tasks itself.
+Such a task is called local until a leader assigns it.
+"""
 
 from __future__ import annotations
 
@@ -69,8 +74,9 @@ class Worker:
         self._runs: dict[str, asyncio.Task[None]] = {}
         #: When contact with the leader was lost, on the event loop's clock. None while connected.
         self._lost_at_s: float | None = asyncio.get_running_loop().time()
-        #: Locally created tasks that no leader has accepted yet, and tasks whose final status is acknowledged.
+        #: Locally created tasks that no leader has accepted yet.
         self._local: set[str] = set()
+        #: Tasks whose final status a leader has acknowledged.
         self._acknowledged: set[str] = set()
         self._offline_work = asyncio.Event()
         reporter.on_final_acknowledged = self._on_final_acknowledged
@@ -100,7 +106,8 @@ class Worker:
             tasks = [(each.task, each.status) for each in self.controllers.values()]
         else:
             tasks = [(record.task, record.status or record.task.status) for record in self._records.load()]
-        return [task.id for task, status in tasks if task.desired_state <= status.state == types.TASK_STATE_RUNNING]
+        running = [task for task, status in tasks if status.state == types.TASK_STATE_RUNNING]
+        return [task.id for task in running if task.desired_state <= types.TASK_STATE_RUNNING]
 
     # ---- from the leader ---------------------------------------------------------------------------
 
@@ -147,9 +154,12 @@ class Worker:
 
     def leader_reports(self, *, cannot_write: bool) -> None:
         """Treats a leader that cannot write as absent, because it cannot replace tasks either."""
-        self._lost_at_s = (self._lost_at_s or asyncio.get_running_loop().time()) if cannot_write else None
-        if cannot_write:
-            self._offline_work.set()
+        if not cannot_write:
+            self._lost_at_s = None
+            return
+        if not self._lost_at_s:
+            self._lost_at_s = asyncio.get_running_loop().time()
+        self._offline_work.set()
 
     def _start_or_update(self, task_ids: Iterable[str]) -> None:
         for task_id in task_ids:
@@ -214,7 +224,7 @@ class Worker:
         if controller.status.state >= types.TASK_STATE_STARTING or new.id in self._abandoned:
             return
         for old in list(self._abandoned.values()):
-            if old.id in self._runs and _succeeds(new, old):
+            if old.id in self._runs and _takes_over_from(new, old):
                 await asyncio.wait({self._runs[old.id]}, timeout=stop_wait_ms(old) / 1000)
 
     def _abandon(self, task_id: str) -> None:
@@ -289,6 +299,8 @@ class Worker:
         created = offline_restarts.replacements(
             tasks, self._acknowledged, now_ms=now_unix_ms(), new_id=new_id, partners=partners
         )
+        if not created:
+            return
         for task in created:
             old = self.controllers[task.replaces]
             log.info("task.replaced_offline", old=old.task.id, new=task.id, service=task.service_name, slot=task.slot)
@@ -296,7 +308,7 @@ class Worker:
             self._records.write_task(task, old.dependencies)
             self._track_local(task)
             self._start(TaskController(task, self._context, record=TaskRecord(task, None, old.dependencies)))
-        for task_id in offline_restarts.expired_history([*tasks, *created], self._local) if created else ():
+        for task_id in offline_restarts.expired_history([*tasks, *created], self._local):
             self._drop_local(task_id)
 
     def _track_local(self, task: objects.Task) -> None:
@@ -397,7 +409,8 @@ class Worker:
                     self._adopt(record, containers.get(record.task.id))
         await self._remove_leftovers(containers)
         for task_id, controller in self.controllers.items():
-            if (marker := self._records.commit_pause(task_id)).exists():
+            marker = self._records.commit_pause(task_id)
+            if marker.exists():  # The previous agent died during a commit, so nobody else will resume the container.
                 with suppress(LinkRefused):  # It has exited.
                     await self._context.runtime.link.call_now(OP_RESUME, {"id": task_id})
                 controller.tracker.record_pause(paused=False)
@@ -449,7 +462,7 @@ class Worker:
                 log.warning("sweep.failed", why=str(error))
 
 
-def _succeeds(new: objects.Task, old: objects.Task) -> bool:
+def _takes_over_from(new: objects.Task, old: objects.Task) -> bool:
     """Returns whether a task takes the slot of another, or a volume of another service's task."""
     if old.service_name == new.service_name:
         return old.slot == new.slot
