@@ -35,9 +35,13 @@ class Heartbeats:
     #: Returns how long the node with an ID has not been heard from.
     silence_s: Callable[[str], int]
 
+    def last_heard_ms(self, node_id: str) -> int:
+        """Returns when a node was last heard from, to within a second."""
+        return self.now_ms - self.silence_s(node_id) * 1000
+
     def was_heard_since(self, node_id: str, at_ms: int) -> bool:
-        """Returns whether a node would have reported a crash that happened before `at_ms`, to within a second."""
-        return self.now_ms - self.silence_s(node_id) * 1000 >= at_ms
+        """Returns whether a node would have reported a crash that happened before `at_ms`."""
+        return self.last_heard_ms(node_id) >= at_ms
 
 
 class FirstBatch:

@@ -18,9 +18,9 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone
 from orch_model.services.releases import fails_requests, is_in_release
-from orch_model.services.revisions import has_fallback, is_stable, is_waiting
+from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.slots import is_unplaced
-from orch_model.services.verdict import Evidence, Verdict, judge, monitor_period_ms, start_trial
+from orch_model.services.verdict import Evidence, Verdict, has_lasted, judge, monitor_period_ms, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
 
@@ -53,7 +53,8 @@ def record_verdict(
         verdict = judge(replace(evidence, service=edited))
     if verdict.outcome in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
         verdict = Verdict(objects.RELEASE_OUTCOME_IN_PROGRESS)
-    if verdict.outcome in _GOOD and _is_recovery_unconfirmed(evidence, silence_s):
+    heartbeats = Heartbeats(transaction.now_unix_ms, silence_s)
+    if verdict.outcome in _GOOD and _awaits_heartbeat(transaction, evidence, heartbeats):
         return transaction.now_unix_ms + HEARTBEAT_CHECK_MS
     if _replaces_with_nothing(transaction, service):
         verdict = Verdict(objects.RELEASE_OUTCOME_FAILED, objects.CAUSE_UNPLACED)
@@ -86,13 +87,40 @@ def _pod_works(transaction: Transaction, service: Service) -> bool:
     return True
 
 
-def _is_recovery_unconfirmed(evidence: Evidence, silence_s: Callable[[str], int]) -> bool:
+def _awaits_heartbeat(reader: StoreReader, evidence: Evidence, heartbeats: Heartbeats) -> bool:
+    """Returns whether a good verdict has to wait, because a task on a dead node seems to stay up."""
+    if _is_recovery_unconfirmed(evidence, heartbeats):
+        return True
+    return _is_revision_unconfirmed(evidence, heartbeats) and _displaces_others(reader, evidence.service)
+
+
+def _is_revision_unconfirmed(evidence: Evidence, heartbeats: Heartbeats) -> bool:
+    """Returns whether tasks of a new revision seem to have lasted, but none had when its node was last heard from."""
+    service = evidence.service
+    if is_stable(service) or is_job(service) or not monitor_period_ms(service):
+        return False
+    new = (task for task in evidence.tasks if task_states.is_serving(task) and belongs_to(task, service))
+    lasted = [task for task in new if has_lasted(task, service, evidence.now_ms)]
+    is_confirmed = any(has_lasted(task, service, heartbeats.last_heard_ms(task.node_id)) for task in lasted)
+    return bool(lasted) and not is_confirmed
+
+
+def _displaces_others(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service's success may remove another service, or take a route or port from it for good."""
+    if not service.stack_id:
+        return False
+    for other in reader.find(Service, stack_id=service.stack_id):
+        if other.is_retiring or any(each.is_given for each in other.entrances):
+            return True
+    return False
+
+
+def _is_recovery_unconfirmed(evidence: Evidence, heartbeats: Heartbeats) -> bool:
     """Returns whether a crash loop may only seem to have ended, because a node has died since the last start."""
     if evidence.service.trial.cause != objects.CAUSE_CRASH_LOOP:
         return False
     period_ms = monitor_period_ms(evidence.service)
     restarted = (task for task in evidence.tasks if task.restart_count and task_states.is_serving(task))
-    heartbeats = Heartbeats(evidence.now_ms, silence_s)
     return not all(
         heartbeats.was_heard_since(task.node_id, task.running_since_unix_ms + period_ms) for task in restarted
     )

@@ -261,6 +261,12 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy("crashes late", hurry=True),
         LoseNode(0),
     ),
+    "renamed-service-lasts-on-a-dead-node": (
+        Shape(replicas=1, health_check=False),
+        Deploy(),
+        Deploy("crashes late", rename=True, hurry=True),
+        LoseNode(1),
+    ),
     "unplaceable-candidate-stops-healing": (Shape(replicas=1), Deploy(), Deploy("unplaceable"), LoseNode(0)),
     "new-leader-accepts-failing-requests": (
         Shape(route=True, failure_action="rollback"),
