@@ -95,7 +95,7 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
         tasks = _live(reader, service)
         if not tasks:
             continue
-        group, staying = _sort_out(reader, service, tasks, nodes)
+        group, staying = _partition(reader, service, tasks, nodes)
         for reason, count in sorted(staying.items()):
             plan.staying.add(service_name=name_of(service), count=count, reason=reason)
         if group.tasks:
@@ -115,7 +115,9 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
     return plan
 
 
-def _sort_out(reader: StoreReader, service: Service, tasks: list[Task], nodes: NodeSet) -> tuple[Movable, Counter[str]]:
+def _partition(
+    reader: StoreReader, service: Service, tasks: list[Task], nodes: NodeSet
+) -> tuple[Movable, Counter[str]]:
     """Returns the tasks that may move, and how many stay for each reason."""
     group = Movable([_example(reader, each) for each in pod_services(reader, service) if not each.pending_delete])
     if obstacle := _pod_obstacle(reader, service):

@@ -163,9 +163,9 @@ def _differences(
     unknown = []
     for volume in listed.volumes:
         record = recorded.get(volume.name)
-        is_news = record is None or (record.state == UNUSED and not volume.is_empty)
+        is_unrecorded = record is None or (record.state == UNUSED and not volume.is_empty)
         is_wanted = volume.name in names if names else _is_worth_recording(volume)
-        if is_news and is_wanted:
+        if is_unrecorded and is_wanted:
             unknown.append(volume)
     # A node must not be able to fill the store.
     return [*gone, *unknown[: max(0, defaults.FOUND_VOLUME_COPIES - len(recorded))]]

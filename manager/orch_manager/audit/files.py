@@ -44,8 +44,7 @@ class AuditFiles:
         fields = {name: getattr(record, name) for name in _FIELDS}
         line = json.dumps(fields, ensure_ascii=False, default=list).encode() + b"\n"
         path = self._current.get(category)
-        has_room = path is not None and path.exists() and path.stat().st_size + len(line) <= self._file_bytes
-        if path is None or not has_room:
+        if path is None or not self._has_room(path, len(line)):
             path = self._rotate(category)
         with path.open("a+b") as file:
             # A crash or a full disk can leave half a line.
@@ -57,6 +56,9 @@ class AuditFiles:
         categories = [_records(paths, after) for paths in self._by_category().values()]
         merged = heapq.merge(*categories, key=lambda record: record.sequence)
         return [record for record in islice(merged, defaults.AUDIT_PAGE_RECORDS) if record.sequence <= until]
+
+    def _has_room(self, path: Path, size_bytes: int) -> bool:
+        return path.exists() and path.stat().st_size + size_bytes <= self._file_bytes
 
     def _rotate(self, category: str) -> Path:
         self._directory.mkdir(mode=0o700, exist_ok=True)

@@ -156,9 +156,10 @@ def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> Can
         return CanaryStage.CANARY_STAGE_WITHDRAWN
     if is_rollback or not spec.HasField("canary") or not has_fallback(edited):
         return CanaryStage.CANARY_STAGE_NONE
+    if not differs(edited.previous.spec):
+        return CanaryStage.CANARY_STAGE_NONE
     is_stopped = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
-    begins_canaries = not is_stopped and differs(service.spec)
-    stops = differs(edited.previous.spec) and (has_canary(service) or begins_canaries)
+    stops = has_canary(service) or (not is_stopped and differs(service.spec))
     return CanaryStage.CANARY_STAGE_STARTING if stops else CanaryStage.CANARY_STAGE_NONE
 
 

@@ -75,7 +75,7 @@ class StackOutcomeRecorder:
         if stack.current.keeps_retiring:
             services = [service for service in services if is_given_up(transaction, service)]
         if outcome == objects.RELEASE_OUTCOME_SUCCEEDED and not remove_retiring(transaction, services):
-            self._dirty[stack.id] = None  # the outcome is final, so it waits until all removals have fitted
+            self._dirty[stack.id] = None  # success is final, so it is stored only after the last removal
         else:
             set_outcome(transaction, stack, outcome)
 

@@ -133,7 +133,7 @@ class AtomicRollbacks:
 
 
 def _with_open_release(reader: StoreReader, stack_id: str, number: int) -> Stack | None:
-    """Returns a stack if it is still at this version, and that atomic release is open."""
+    """Returns a stack if it is still at this version, and its atomic release is open."""
     stack = reader.get(Stack, stack_id)
     if stack is None or stack.current.number != number:
         return None

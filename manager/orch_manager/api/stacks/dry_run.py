@@ -171,7 +171,7 @@ class _Rollout:
         if self._slots.nodes == {}:  # a global service for which no node is eligible
             requirements = Requirements.from_task(self._new_task(1))
             self._plan.explanation = explain(
-                Counter(first_rejection(requirements, info)[1] for info in self._nodes.infos.values())
+                Counter(first_rejection(requirements, info).reason for info in self._nodes.infos.values())
             )
         return self._plan
 
@@ -269,7 +269,7 @@ class DryRun:
         placed: dict[str, Placement] = {}
         for task in pending:
             if task.id in placed:
-                continue  # with another member of its pod
+                continue  # it was placed with another member of its pod
             members = self._pods[task.service_id]
             slot = slot_of(task)
             pod = [_new_task(member, slot, self._networks, self._now_ms) for member in members]

@@ -62,7 +62,7 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
         if SUPERSEDED_LABEL in labels and any(
             superseded_name(declared_name, item.id) == name for declared_name in declared
         ):
-            continue  # an earlier content of one that is still declared
+            continue  # an earlier version of one that is still declared
         yield marked(item, keep_for_rollback=True)
 
 

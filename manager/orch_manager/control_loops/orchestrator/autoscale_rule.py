@@ -60,7 +60,7 @@ def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision
     doubt = next((each.doubt for each in reversed(samples) if each.doubt), "")
     is_on_target = abs(load / count - 1) <= tolerance(config)
     need = count if is_on_target else math.ceil(round(load, 6))
-    need = max(need, count if doubt else 0)  # the real load may be higher, so a doubt removes no replica
+    need = max(need, count if doubt else 0)  # the real load may be higher than a doubtful sample shows
     calm_ms = calm_period_ms(config)
     higher = [each for each in last.needs if each.replicas > need and each.at_s > now_s - calm_ms / 1000]
     needs = (*higher, Need(need, now_s))

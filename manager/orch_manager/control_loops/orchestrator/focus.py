@@ -2,7 +2,7 @@
 
 When one task of 10,000 changes, reading them all again would make every status report as costly as a deploy. So the
 decisions see a sample, and only count the other slots. This is purely an optimisation: the sample must lead to the
-same decisions as all tasks, which tests/simulation/test_scale_loops.py checks. In doubt, the decisions get all tasks.
+same decisions as all tasks, which tests/simulation/test_scale_loops.py checks. If it may not, they get all tasks.
 
 A slot is *at rest* if it has one live task, on a node where that can stay, and `slots.decide` has no action or timer
 for it. It keeps its `_Group` until one of its tasks or its node changes. The sample has:
@@ -113,7 +113,7 @@ class Focus:
         sample.update(self._first_queued(context, tasks_of))
         sample.update(_one_of(self._done, tasks_of))
         narrowed = self._with_sample(context, sample, done=max(0, len(self._done) - 1))
-        if has_canary(context.service):  # until the promotion, the queued slots have the revision that they should
+        if has_canary(context.service):  # until the promotion, the queued slots already have the right revision
             narrowed = replace(narrowed, resting_done=len(narrowed.resting))
         return narrowed if self._is_enough(narrowed) else None
 

@@ -483,7 +483,7 @@ def _final_status(
     failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
     if requests := request_failure(context.service):
         failed += f": {requests}"
-    if rolling_back and context.service.update_status.is_automatic_rollback:
+    if rolling_back and context.service.update_status.is_automatic_rollback:  # `previous` is the abandoned revision
         unmet = unmet_reason(constraints_of(context.service.previous.spec.task), context.nodes.values())
         failed += f": {unmet} of the new version" if unmet else ""
     if rolling_back:

@@ -8,12 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from orch_manager.control_loops.orchestrator import (
-    sharers,
-)
-from orch_manager.control_loops.orchestrator.decisions import (
-    ServiceContext,
-)
+from orch_manager.control_loops.orchestrator import sharers
+from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.releases import dependencies
 from orch_manager.releases.pods import pod_obstacle, waiting_together

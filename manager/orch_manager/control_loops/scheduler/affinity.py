@@ -1,6 +1,6 @@
 """Volume affinity: restricts a task to the nodes that hold its data, and explains why it waits for them.
 
-On another node, a task would silently get an empty volume of the same name. So it takes the first that exists of:
+On another node, a task would silently get an empty volume of the same name. So it takes the first of these:
 
 1. its own replica's copy;
 2. the copy of another service's replica with the same number, as after a rename;
