@@ -2,10 +2,12 @@
 
 import asyncio
 import io
+from dataclasses import replace
 
 import pytest
 
-from orch_consensus.errors import NotLeader
+from orch_consensus.errors import DatastoreFull, NotLeader
+from orch_etcd.errors import QuotaExceeded
 from orch_manager.store.errors import StorePaused
 from orch_manager.store.store import Store
 from orch_proto.objects_pb2 import Config
@@ -33,6 +35,19 @@ def test_writes_wait_during_a_pause(bench: StoreBench) -> None:
             assert (await store.read_barrier(), store.index, patient.done()) == (index, index, False)
         await patient
         assert names(store) == {"patient"}
+
+    bench.run(body)
+
+
+def test_a_queued_write_times_out_while_etcd_is_full(bench: StoreBench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It keeps its time limit, and fails with the engine's problem."""
+
+    async def body(store: Store) -> None:
+        status = replace(store.engine.status(), problem=QuotaExceeded())
+        monkeypatch.setattr(store.engine, "status", lambda: status)
+        async with store.paused(), asyncio.timeout(5):
+            with pytest.raises(DatastoreFull, match="etcd is out of space"):
+                await write(store, "hasty", timeout_s=0.01)
 
     bench.run(body)
 
