@@ -132,11 +132,13 @@ function Question({ onClose, onDone, ...request }) {
   const { outcome, act, reset } = useAct({ title: `${ACTIONS[action].ask} ${name}`, onDone, onClose });
   const args = { ...request, replicas, keepSecrets, round };
   const { data: plan, error } = useCall("preview", replicas === "" ? null : args);
+  // Consent is for these risks only. A preview with others asks again.
   const risks = JSON.stringify(plan?.risks ?? []);
   const isAccepted = risks === "[]" || accepted === risks;
   const isRemoval = action === "remove-stack";
   const isSent = Object.keys(outcome).length > 0;
-  const isReady = plan && !error && isLive.value && isAccepted && !isSent && (!isRemoval || typed === name);
+  const isConfirmed = isAccepted && (!isRemoval || typed === name);
+  const isReady = plan && !error && isLive.value && isConfirmed && !isSent;
   function submit(event) {
     event.preventDefault();
     if (isReady) act({ ...args, version: plan.version, seen: plan.seen, accepted: plan.risks });
@@ -144,6 +146,11 @@ function Question({ onClose, onDone, ...request }) {
   function lookAgain() {
     reset();
     setRound(round + 1);
+  }
+  function preview() {
+    if (error) return html`<${Failure} error=${error} />`;
+    if (plan) return html`<${Preview} action=${action} name=${name} plan=${plan} />`;
+    return replicas !== "" && html`<${Loading} what="the preview" />`;
   }
   const version = plan?.version ?? request.version;
   const title = `${ACTIONS[action].ask} ${name}${version ? ` to version ${version}` : ""}?`;
@@ -155,9 +162,7 @@ function Question({ onClose, onDone, ...request }) {
         Keep the present secrets
       </label>`}
       <div class="preview" aria-live="polite">
-        ${error ? html`<${Failure} error=${error} />`
-          : plan ? html`<${Preview} action=${action} name=${name} plan=${plan} />`
-          : replicas !== "" && html`<${Loading} what="the preview" />`}
+        ${preview()}
       </div>
       ${plan && html`<${Risks} risks=${plan.risks} isAccepted=${isAccepted}
         onChange=${(isChecked) => setAccepted(isChecked ? risks : "[]")} />`}

@@ -78,6 +78,12 @@ function Attention() {
   </section>`;
 }
 
+function sizeFor(room) {
+  if (room < 600) return { size: "small", fixedWidth: 184 };
+  if (room < 1000) return { size: "medium", fixedWidth: 330 };
+  return { size: "", fixedWidth: 580 };
+}
+
 /** Returns the columns of the table: a node's position by its ID, with one for tasks without a node if needed. */
 function useLayout(room) {
   const isUnplaced = (task) => task.state === "pending" && !task.node;
@@ -86,7 +92,7 @@ function useLayout(room) {
   const list = useMemo(() => sorted(nodes).sort((a, b) => byName(zone(a), zone(b))), [nodes.value]);
   const ids = [...(hasUnplaced ? [undefined] : []), ...list.map((node) => node.id)];
   return useMemo(() => {
-    const fixedWidth = room < 600 ? 184 : room < 1000 ? 330 : 580;
+    const { fixedWidth } = sizeFor(room);
     const width = Math.min(132, (room - fixedWidth) / (ids.length || 1));
     return { ids, columns: new Map(ids.map((id, index) => [id, index])), width, isNarrow: width < WIDE_COLUMN };
   }, [room, ids.join()]);
@@ -104,7 +110,7 @@ function Placement() {
   const [filter, setFilter] = useState("all");
   const layout = useLayout(room);
   const usage = useUsage();
-  const size = room < 600 ? "small" : room < 1000 ? "medium" : "";
+  const { size } = sizeFor(room);
   const style = { "--width": `${layout.width}px`, "--columns": layout.ids.length };
   const options = Object.keys(FILTERS).map((key) => [key, key]);
   const look = `board ${size} ${layout.isNarrow ? "narrow" : ""}`;
@@ -138,7 +144,8 @@ const Headings = memo(({ layout, usage }) => {
   const { ids, width, isNarrow } = layout;
   const left = (index) => ({ left: `${index * width}px` });
   function heading(id, index) {
-    const [node, style] = [nodes.value.get(id), left(index)];
+    const node = nodes.value.get(id);
+    const style = left(index);
     if (!node) return html`<span class="node none" style=${style} title="no node"><span>no node</span></span>`;
     return html`<${NodeHeading} key=${id} node=${node} used=${usage[id]} isNarrow=${isNarrow} style=${style} />`;
   }
@@ -154,7 +161,8 @@ const Headings = memo(({ layout, usage }) => {
 });
 
 function NodeHeading({ node, used, isNarrow, style }) {
-  const state = node.state === "ready" ? (node.availability === "active" ? "" : node.availability) : node.state;
+  const restriction = node.availability === "active" ? "" : node.availability;
+  const state = node.state === "ready" ? restriction : node.state;
   const [cpu, memory] = used ? [used.cpu / node.cpus, used.memory / node.memory] : [0, 0];
   const title = `${node.name}: ${state || (used ? `CPU ${percent(cpu)}, memory ${percent(memory)}` : "ready")}`;
   if (isNarrow) {
@@ -175,12 +183,14 @@ function NodeHeading({ node, used, isNarrow, style }) {
 function Rows({ layout, filter, usage }) {
   const [unfolded, setUnfolded] = useState([]);
   const groups = Map.groupBy(sorted(active), (service) => service.stack);
+  // Services without a stack come last.
   const names = [...groups.keys()].sort((a, b) => !a - !b || byName({ name: a }, { name: b }));
   const rows = names.flatMap((stack) => {
     const group = groups.get(stack);
     const levels = new Map(group.map((service) => [service, serviceLevel(service)]));
     const isQuiet = group.length > 1 && group.every((service) => levels.get(service) === "fine");
-    if (filter === "all" && active.value.size > FOLD_ABOVE && isQuiet && !unfolded.includes(stack)) {
+    const isCrowded = filter === "all" && active.value.size > FOLD_ABOVE;
+    if (isCrowded && isQuiet && !unfolded.includes(stack)) {
       return html`<${FoldedRow} key="/${stack}" stack=${stack} layout=${layout} onUnfold=${setUnfolded}
         size=${group.length} ...${{ ...group }} />`;
     }

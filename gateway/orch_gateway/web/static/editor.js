@@ -90,11 +90,15 @@ export function StackFile({ name }) {
 /** What a version of a stack changed, compared with the one before it. */
 export function StackChanges({ name, version }) {
   const { data, error } = useCall("stack-changes", { name, version }, [named(stacks, name)?.versions[0]?.at]);
-  const none = data?.from ? "No setting changed." : version > 1 ? "No earlier version is kept." : "It is the first.";
+  function content() {
+    if (error) return html`<${Failure} error=${error} />`;
+    if (!data) return html`<${Loading} />`;
+    if (data.changes.length) return html`<${Changes} changes=${data.changes} />`;
+    if (data.from) return html`<${Empty}>No setting changed.<//>`;
+    return html`<${Empty}>${version > 1 ? "No earlier version is kept." : "It is the first."}<//>`;
+  }
   return html`<section>
     <h2>What version ${version} changed</h2>
-    ${error ? html`<${Failure} error=${error} />`
-      : !data ? html`<${Loading} />`
-      : data.changes.length ? html`<${Changes} changes=${data.changes} />` : html`<${Empty}>${none}<//>`}
+    ${content()}
   </section>`;
 }

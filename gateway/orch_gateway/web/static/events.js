@@ -28,8 +28,14 @@ function fold(events) {
     const { kind, service, name, action, text } = event;
     const key = kind === "task" ? `${service} ${action} ${text.split(": ").slice(1)}` : `${kind} ${name} ${text}`;
     const run = latest.get(key);
-    if (run && !event.author && event.level !== "detail" && run.at(-1).at - event.at < HOUR) run.push(event);
-    else runs.push(latest.set(key, [event]).get(key));
+    const mayFold = !event.author && event.level !== "detail";
+    if (run && mayFold && run.at(-1).at - event.at < HOUR) {
+      run.push(event);
+    } else {
+      const newRun = [event];
+      latest.set(key, newRun);
+      runs.push(newRun);
+    }
   }
   return runs;
 }
@@ -141,7 +147,10 @@ export function Events({ name }) {
   const [limit, setLimit] = useState(DRAWN);
   const [attempt, setAttempt] = useState(0);
   const since = useMemo(() => hours && now.value - hours * HOUR, [hours]);
-  const owner = useMemo(() => (named(stacks, name) ? "stack" : named(nodes, name) ? "node" : "service"), [name]);
+  const owner = useMemo(() => {
+    if (named(stacks, name)) return "stack";
+    return named(nodes, name) ? "node" : "service";
+  }, [name]);
   const request = { since, level, [owner]: name };
   const opened = useRef();
   if (connection.value.state === "open") opened.current = connection.value;
@@ -157,7 +166,8 @@ export function Events({ name }) {
     return [...Map.groupBy(found, (event) => dayOf(event.at)).values()].flatMap(fold);
   }, [all, query]);
   const days = Map.groupBy(runs.slice(0, limit), ([event]) => dayOf(event.at));
-  const [more, error] = [earlier.more ?? latest.more, latest.error ?? (page && earlier.error)];
+  const more = earlier.more ?? latest.more;
+  const error = latest.error ?? (page && earlier.error);
 
   function showOlder() {
     if (runs.length >= limit) setLimit(limit + DRAWN);

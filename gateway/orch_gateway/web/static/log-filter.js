@@ -8,7 +8,8 @@ export function findMatches(source, texts) {
   return texts.map((text) => {
     const ranges = [];
     for (const match of text.matchAll(pattern)) {
-      if (ranges.push([match.index, match.index + match[0].length]) === MARKS_PER_LINE) break;
+      ranges.push([match.index, match.index + match[0].length]);
+      if (ranges.length === MARKS_PER_LINE) break;
     }
     return ranges.length ? ranges : null;
   });

@@ -16,7 +16,11 @@ const ERROR = /\b(error|fatal|panic|crit|critical|emerg|traceback)\b(?!"?[=:] ?(
 const EXCEPTION = /[a-z](Error|Exception)\b|\b(ERR|FTL)\b/;
 const WARNING = /\b(warn|warning|wrn)\b/i;
 
-const levelOf = (text) => (ERROR.test(text) || EXCEPTION.test(text) ? "fail" : WARNING.test(text) ? "wait" : null);
+function levelOf(text) {
+  if (ERROR.test(text) || EXCEPTION.test(text)) return "fail";
+  return WARNING.test(text) ? "wait" : null;
+}
+
 const identity = (line) => `${line.task} ${line.at} ${line.text}`;
 let lastKey = 0;
 
@@ -89,7 +93,8 @@ export function useMatches(lines, query, isRegex) {
   latest.current = lines;
   useEffect(() => (query && isRegex ? searchInWorker(query, latest, setResult) : setResult({})), [query, isRegex]);
   return useMemo(() => {
-    if (!query || isRegex) return query ? result : {};
+    if (!query) return {};
+    if (isRegex) return result;
     return { matches: matchesOf(lines, findMatches(query.replace(/[^\w\s]/g, "\\$&"), textsOf(lines))) };
   }, [lines, query, isRegex, result]);
 }
@@ -112,7 +117,10 @@ function searchInWorker(source, latest, report) {
     if (problem) report({ problem });
   }
   function search() {
-    if (searched === latest.current) return (timer = setTimeout(search, DRAW_MS));
+    if (searched === latest.current) {
+      timer = setTimeout(search, DRAW_MS);
+      return;
+    }
     searched = latest.current;
     worker.postMessage({ source, texts: textsOf(searched) });
     timer = setTimeout(stop, SEARCH_LIMIT_MS, "The regular expression takes too long, so it was stopped.");

@@ -25,7 +25,8 @@ function resolve(names) {
   const chosen = sorted(services).filter((service) => names.includes(service.name));
   const targets = chosen.length ? chosen.map((service) => service.name) : names;
   const task = tasks.value.get(first);
-  const title = task ? taskName(task) : targets.length > 2 ? `${targets.length} services` : targets.join(" and ");
+  const listed = targets.length > 2 ? `${targets.length} services` : targets.join(" and ");
+  const title = task ? taskName(task) : listed;
   const id = chosen.map((service) => service.id).join();
   return { title, chosen, id, source: first ? { targets } : null, words: targets.join(" ") };
 }

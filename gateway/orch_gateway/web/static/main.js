@@ -58,7 +58,8 @@ new MutationObserver(restoreFocus).observe(document.body, { childList: true, sub
 
 document.addEventListener("keydown", (event) => {
   const isTyping = event.target.matches("input, textarea, select") || document.querySelector("dialog[open]");
-  if (isTyping || event.ctrlKey || event.metaKey || event.altKey || shortcuts.value !== "on" || !cluster.value) return;
+  const hasModifier = event.ctrlKey || event.metaKey || event.altKey;
+  if (isTyping || hasModifier || shortcuts.value !== "on" || !cluster.value) return;
   const section = Object.keys(SECTIONS).find((name) => name[0].toLowerCase() === event.key);
   if (section) location.hash = link(SECTIONS[section]);
   else if (event.key === "/") dialog.value = "search";

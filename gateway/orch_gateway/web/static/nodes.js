@@ -25,7 +25,8 @@ const stateOf = (node) => (node.state === "ready" ? AVAILABILITIES[node.availabi
 
 function levelOf(node) {
   const [worst] = problemsOf("node", node.name);
-  return worst ? problemLevel(worst) : stateOf(node) === "ready" ? "fine" : "idle";
+  if (worst) return problemLevel(worst);
+  return stateOf(node) === "ready" ? "fine" : "idle";
 }
 
 export function Nodes() {

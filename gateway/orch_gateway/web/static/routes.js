@@ -25,9 +25,11 @@ function RouteTable({ services, id }) {
 /** A route, and below it the versions of its tasks if more than one gets requests. */
 function RouteRows({ route, service, isOwnView, traffic }) {
   const problem = problemsOf("service", service.name).find(({ key }) => key.endsWith(`/certificate/${route.host}`));
-  const level = problem ? problemLevel(problem) : route.isReady ? "fine" : "change";
+  const readiness = route.isReady ? "fine" : "change";
+  const level = problem ? problemLevel(problem) : readiness;
   const left = route.expires - now.value;
-  const expiry = route.expires ? (left > 0 ? `, expires in ${duration(left)}` : ", expired") : "";
+  let expiry = "";
+  if (route.expires) expiry = left > 0 ? `, expires in ${duration(left)}` : ", expired";
   const address = html`<a href="https://${route.name}" target="_blank" rel="noreferrer">${route.name}</a>`;
   const owner = !isOwnView && html`<a href=${link("services", service.name)}>${shortName(service)}</a>, `;
   const versions = traffic?.versions.length > 1 ? traffic.versions : [];

@@ -27,7 +27,10 @@ function entries() {
 function matches(text) {
   const words = text.toLowerCase().split(/\s+/);
   const has = (haystack) => words.every((word) => haystack.toLowerCase().includes(word));
-  const rank = ({ name, kind }) => (name === text ? 0 : has(`${name} ${kind}`) ? 1 : 2);
+  function rank({ name, kind }) {
+    if (name === text) return 0;
+    return has(`${name} ${kind}`) ? 1 : 2;
+  }
   return entries()
     .filter(({ name, kind, keywords }) => has(`${name} ${kind} ${keywords}`))
     .sort((a, b) => rank(a) - rank(b))

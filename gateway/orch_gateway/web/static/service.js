@@ -44,7 +44,8 @@ export function PortLinks({ service }) {
   const isTunnelled = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
   return service.ports.map(({ published, target, protocol, onEveryNode }) => {
     const address = sorted(nodes).find((node) => node.state === "ready")?.address ?? "";
-    const host = isTunnelled ? address.replace(/.*:.*/, "[$&]") : location.hostname;
+    const nodeHost = address.includes(":") ? `[${address}]` : address;
+    const host = isTunnelled ? nodeHost : location.hostname;
     const text = `${published || target}${protocol === "tcp" ? "" : `/${protocol}`}`;
     if (!published || !onEveryNode || protocol !== "tcp" || !host) return html`<span>${text}</span>`;
     const scheme = published === 443 || target === 443 ? "https" : "http";

@@ -23,7 +23,8 @@ async function post(path, body) {
 
 /** Exchanges a code for a session, which replaces the current one. */
 async function signIn(code) {
-  const [previous, { token }] = [localStorage.getItem(KEY), await post("sign-in", { code })];
+  const previous = localStorage.getItem(KEY);
+  const { token } = await post("sign-in", { code });
   localStorage.setItem(KEY, token);
   if (previous) await post("sign-out", { token: previous }).catch(() => {});
 }

@@ -17,11 +17,13 @@ function Session({ task, ...options }) {
       .catch((error) => report({ error: error instanceof CallError ? error : NOT_LOADED }));
     return () => closed.abort();
   }, []);
-  const status = "exit" in state ? `The shell has ended with exit code ${state.exit}.`
-    : state.command ? html`<kbd>Ctrl</kbd> <kbd>M</kbd> leaves the terminal. Closing the dialog ends the shell.`
-    : "Connecting…";
+  function status() {
+    if ("exit" in state) return `The shell has ended with exit code ${state.exit}.`;
+    if (!state.command) return "Connecting…";
+    return html`<kbd>Ctrl</kbd> <kbd>M</kbd> leaves the terminal. Closing the dialog ends the shell.`;
+  }
   return html`<div class="screen" hidden=${state.error && !state.command}><div ref=${screen}></div></div>
-    ${state.error ? html`<${Failure} error=${state.error} />` : html`<p class="dim" role="status">${status}</p>`}
+    ${state.error ? html`<${Failure} error=${state.error} />` : html`<p class="dim" role="status">${status()}</p>`}
     ${state.command && html`<${Command} command=${state.command} />`}`;
 }
 
@@ -36,16 +38,22 @@ export function ShellDialog({ name, onClose }) {
   const chosen = running.find((each) => each.id === choice) ?? running[0];
   const place = (each) => `${taskName(each)} on ${nodeName(each.node)}`;
   const open = () => setOpened({ id: chosen.id, place: place(chosen), isSpoken: screenReader.current.checked });
+  function content() {
+    if (opened) {
+      return html`<${Session} task=${opened.id} screenReaderMode=${opened.isSpoken}
+        onLeave=${() => close.current.focus()} />`;
+    }
+    if (!chosen) return html`<${Empty}>None of its tasks is running.<//>`;
+    return html`<label class="check">Task <select value=${chosen.id}
+        onchange=${(event) => setChoice(event.target.value)}>
+        ${running.map((each) => html`<option value=${each.id}>${place(each)}</option>`)}
+      </select></label>
+      <label class="check"><input type="checkbox" ref=${screenReader} />For a screen reader (slower)</label>
+      <p class="dim">It runs bash, or else sh. The audit log records that you opened it, but not what you type.</p>
+      <${Command} command="orch exec -it ${chosen.id} sh" />`;
+  }
   return html`<${Dialog} title="A shell in ${opened?.place ?? name}" class=${opened ? "shell" : ""} onClose=${onClose}>
-    ${opened ? html`<${Session} task=${opened.id} screenReaderMode=${opened.isSpoken}
-        onLeave=${() => close.current.focus()} />`
-      : !chosen ? html`<${Empty}>None of its tasks is running.<//>`
-      : html`<label class="check">Task <select value=${chosen.id} onchange=${(event) => setChoice(event.target.value)}>
-          ${running.map((each) => html`<option value=${each.id}>${place(each)}</option>`)}
-        </select></label>
-        <label class="check"><input type="checkbox" ref=${screenReader} />For a screen reader (slower)</label>
-        <p class="dim">It runs bash, or else sh. The audit log records that you opened it, but not what you type.</p>
-        <${Command} command="orch exec -it ${chosen.id} sh" />`}
+    ${content()}
     <footer>
       <button ref=${close} onclick=${onClose}>${opened ? "Close" : "Cancel"}</button>
       ${!opened && html`<button class="main" disabled=${!chosen || !isLive.value} onclick=${open}>Open</button>`}

@@ -43,7 +43,8 @@ function StackRow({ stack, hasTeams }) {
   const sum = (key) => all.reduce((total, service) => total + (service.completed === null ? service[key] : 0), 0);
   const found = stackProblems(stack.name);
   const isChanging = all.some((service) => serviceLevel(service) === "change");
-  const level = found.length ? problemLevel(found[0]) : isChanging ? "change" : "fine";
+  const activity = isChanging ? "change" : "fine";
+  const level = found.length ? problemLevel(found[0]) : activity;
   const note = found.map((problem) => `${problem.name} ${problem.summary}`).join("; ");
   return html`<tr class=${level}>
     <th scope="row"><${Dot} look=${level} /><a href=${link("stacks", stack.name)}>${stack.name}</a></th>

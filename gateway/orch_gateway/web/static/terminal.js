@@ -72,10 +72,14 @@ function openTerminal(element, closed, { onLeave, screenReaderMode }) {
 export async function runShell(element, task, closed, { report, onLeave, screenReaderMode }) {
   if (closed.aborted) return;
   const terminal = openTerminal(element, closed, { onLeave, screenReaderMode });
-  let [typed, unconfirmed] = ["", 0]; // `typed` has one character for each byte
+  let typed = ""; // one character for each byte
+  let unconfirmed = 0;
   function sendKeys(bytes = "") {
-    for (typed += bytes; typed && unconfirmed < WINDOW; typed = typed.slice(KEY_BYTES), unconfirmed++) {
+    typed += bytes;
+    while (typed && unconfirmed < WINDOW) {
       shell.send({ keys: btoa(typed.slice(0, KEY_BYTES)) });
+      typed = typed.slice(KEY_BYTES);
+      unconfirmed++;
     }
   }
   const shell = stream("shell", { task, rows: terminal.rows, columns: terminal.cols }, (message) => {

@@ -4,7 +4,11 @@ import { now } from "./state.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
 
 // Heights in pixels, and the width of a character.
-const [LANE, PLOT, GAP, AXIS, CHARACTER] = [20, 84, 26, 18, 6];
+const LANE = 20;
+const PLOT = 84;
+const GAP = 26;
+const AXIS = 18;
+const CHARACTER = 6;
 const TICK_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360];
 const ARROWS = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1 };
 const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
@@ -148,6 +152,7 @@ function Plot({ plot, axis, y, index }) {
     return values.map((value, n) => (value === null ? "" : draw(point(value, n), values[n - 1] == null))).join("");
   }
   const paths = useMemo(() => plot.lines.map(path), [plot, axis, y]);
+  // Without a limit, the grid line is at a round value.
   const unit = plot.base ** Math.floor(Math.log(most * 0.8) / Math.log(plot.base));
   const level = limit || unit * [5, 2, 1].find((factor) => factor * unit <= most * 0.8 || factor === 1);
   const leader = readings(plot, index)[0]?.name ?? plot.lines.at(-1)?.name;
