@@ -162,6 +162,7 @@ class DatastoreStatus:
     @property
     def failure_tolerance(self) -> int:
         """How many more of its members can fail, leaving it a quorum. Only members that have answered count."""
+        # Several URLs may lead to the same member.
         healthy = {endpoint.member_id or endpoint.url for endpoint in self.endpoints if not endpoint.problem}
         return max(0, min(len(healthy), self.voters) - majority(self.voters))
 
@@ -190,6 +191,22 @@ class EngineStatus:
     problem: DatastoreError | None = None
     #: The external datastore, or None if the managers store the log themselves.
     datastore: DatastoreStatus | None = None
+
+    @classmethod
+    def before_start(cls, member_id: int = 0, role: Role = Role.STOPPED) -> "EngineStatus":
+        """Returns the status of an engine that has not read its state."""
+        return cls(
+            member_id=member_id,
+            role=role,
+            term=0,
+            leader_id=None,
+            commit_index=0,
+            applied_index=0,
+            last_index=0,
+            last_snapshot_index=0,
+            waiting_proposals=0,
+            members=(),
+        )
 
 
 class StateMachine(Protocol):

@@ -38,9 +38,11 @@ async def wait_for_exit(host: str, port: int) -> None:
             accepted_by = ""
         else:
             with contextlib.closing(writer), contextlib.suppress(OSError):
-                accepted_by = (writer.get_extra_info("peername") or (accepted_by,))[0]
+                if peer := writer.get_extra_info("peername"):  # unknown if the connection is already reset
+                    accepted_by = peer[0]
                 async with asyncio.timeout(_HOLD_S):
                     await reader.read(1)
         # An ending process may close its listener last, so the first retries are quick.
-        pause_s = _MIN_PAUSE_S if loop.time() - started_s > _MAX_PAUSE_S else min(2 * pause_s, _MAX_PAUSE_S)
+        has_lasted = loop.time() - started_s > _MAX_PAUSE_S
+        pause_s = _MIN_PAUSE_S if has_lasted else min(2 * pause_s, _MAX_PAUSE_S)
         await asyncio.sleep(pause_s)

@@ -97,8 +97,7 @@ def _unseal(text: str, path: Path, unlock_key: bytes | None) -> str:
         raise StateLocked(path, "requires the unlock key")
     try:
         _, salt, sealed = text.split()
-        return (
-            _cipher(unlock_key, bytes.fromhex(salt)).decrypt(_NONCE, bytes.fromhex(sealed), _SEALED.encode()).decode()
-        )
+        cipher = _cipher(unlock_key, bytes.fromhex(salt))
+        return cipher.decrypt(_NONCE, bytes.fromhex(sealed), _SEALED.encode()).decode()
     except (ValueError, InvalidTag):
         raise StateLocked(path, "the unlock key is incorrect") from None

@@ -52,7 +52,8 @@ class Quorum(ABC):
             return ""
         if not remaining:
             return "it is the last manager"
-        reachable, needed = sum(voter.reachable for voter in remaining), self.needed(len(remaining))
+        reachable = sum(voter.reachable for voter in remaining)
+        needed = self.needed(len(remaining))
         if reachable >= needed:
             return ""
         if needed == 1:

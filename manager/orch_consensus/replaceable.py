@@ -123,4 +123,5 @@ class ReplaceableEngine:
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
         """See `ConsensusEngine`."""
-        await (await self._running()).set_unlock_key(unlock_key)
+        engine = await self._running()
+        await engine.set_unlock_key(unlock_key)

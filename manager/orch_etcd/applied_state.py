@@ -70,15 +70,19 @@ class AppliedState:
         """
         applied = self.applied
         while applied.index < view.last_index:
-            if applied.index and await self.apply_sealed(state, await state.records_from(applied.index + 1)):
-                continue
+            if applied.index:  # a manager without any state always starts from the snapshot
+                page = await state.records_from(applied.index + 1)
+                if await self.apply_sealed(state, page):
+                    continue
             snapshot = (await state.view()).snapshot
             if snapshot.meta.index <= applied.index:
+                # Neither the log nor the snapshot continues this state: etcd has another history, or has lost a key.
                 if not await self._is_in_etcd(state, snapshot):
                     raise LogRewound
                 raise damaged(state.keys.record(applied.index + 1))
             # A snapshot alone may be older than what this manager knew before its restart.
             missing = await self._restore(state, snapshot, 0 if applied.index else view.last_index)
+            # If the snapshot has changed, the leader has trimmed that key meanwhile, and the next round starts over.
             if missing and (await state.view()).snapshot == snapshot:
                 raise damaged(missing)
         if applied.index == view.last_index and applied.term != view.last_term:
@@ -97,16 +101,19 @@ class AppliedState:
         data = await state.read_snapshot(snapshot)
         if data is None:
             return state.keys.parts(snapshot)
-        records, index = [], snapshot.meta.index + 1
-        while (first := index) <= last_index:
+        records = []
+        index = snapshot.meta.index + 1
+        while index <= last_index:
+            first = index
             for item in await state.records_from(first):
                 if item.value and item.key == state.keys.record(index):
                     records.append(Record.from_bytes(index, state.keys.open(item.key, item.value)))
                     index += len(records[-1].entries)
             if index == first:
                 return state.keys.record(index)
-        if data:
-            (await asyncio.to_thread(self.machine.restore, io.BytesIO(data)))()
+        if data:  # a new cluster's snapshot has only a membership
+            install = await asyncio.to_thread(self.machine.restore, io.BytesIO(data))
+            install()
             self._observer.snapshot_installed(time.monotonic() - started_s)
             _log.info("etcd.snapshot_installed", index=snapshot.meta.index, size_bytes=len(data))
         self.applied.restored(snapshot.meta)

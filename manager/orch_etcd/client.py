@@ -14,8 +14,8 @@ import grpc
 import grpc.aio
 
 from orch_consensus.errors import DatastoreError
-from orch_etcd.endpoints import STRAY, EtcdEndpoint, TlsFiles
-from orch_etcd.errors import Obsolete, QuotaExceeded
+from orch_etcd.endpoints import EtcdEndpoint, StrayAnswer, TlsFiles
+from orch_etcd.errors import NoQuorum, Obsolete, QuotaExceeded
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, LeaseStub, WatchStub
@@ -51,6 +51,7 @@ class EtcdClient:
         self._current = 0
         #: How long the last answer took.
         self._latency_s = 0.0
+        #: The time limit of each running watch. `_use` lets them expire, which restarts the watches.
         self._watches: set[asyncio.Timeout] = set()
         self._closing: set[asyncio.Task[None]] = set()
         self._is_closed = asyncio.Event()
@@ -143,7 +144,9 @@ class EtcdClient:
     async def check_endpoints(self, key: bytes) -> None:
         """Checks that every endpoint can read a key, and that all belong to the same etcd cluster."""
         await self.get(key)  # outlasts an election
-        request, failures, clusters = etcd.RangeRequest(key=key), {}, {}
+        request = etcd.RangeRequest(key=key)
+        failures = {}
+        clusters = {}
         for endpoint in self.endpoints:
             try:
                 response = await KVStub(endpoint.channel).Range(request, timeout=_RETRY_FOR_S, metadata=REQUIRE_LEADER)
@@ -189,7 +192,8 @@ class EtcdClient:
         until_s = loop.time() + _RETRY_FOR_S
         failures: dict[EtcdEndpoint, grpc.aio.AioRpcError] = {}
         for attempt in itertools.count(1):
-            endpoint, started_s = self.endpoints[self._current], loop.time()
+            endpoint = self.endpoints[self._current]
+            started_s = loop.time()
             try:
                 with CancellationGuard():
                     response = await method(endpoint.channel)(request, timeout=attempt_s, metadata=REQUIRE_LEADER)
@@ -201,13 +205,15 @@ class EtcdClient:
             else:
                 self._latency_s = loop.time() - started_s
                 return response
-            if endpoint is self.endpoints[self._current]:
+            has_tried_all = attempt >= len(self.endpoints)
+            if endpoint is self.endpoints[self._current]:  # a concurrent call may have moved on already
                 is_connected = endpoint.channel.get_state() is grpc.ChannelConnectivity.READY  # or gRPC is still trying
-                if is_connected and attempt >= len(self.endpoints) and endpoint.connected_s + _RECONNECT_S < started_s:
+                is_old = endpoint.connected_s + _RECONNECT_S < started_s
+                if is_connected and has_tried_all and is_old:
                     self._retire(endpoint.channel)
                     endpoint.connect()
                 self._use((self._current + 1) % len(self.endpoints))
-            if attempt >= len(self.endpoints):
+            if has_tried_all:
                 if loop.time() >= until_s:
                     break
                 await asyncio.sleep(_PAUSE_S)
@@ -215,11 +221,12 @@ class EtcdClient:
 
     async def _refuse_stray(self, endpoint: EtcdEndpoint, response: Any) -> None:
         """Fails an attempt that a member answered from an empty or old state, because it was set up again by itself."""
-        if (cluster_id := _cluster_of(response)) in (0, self.cluster_id):
+        cluster_id = _cluster_of(response)
+        if cluster_id in (0, self.cluster_id):
             return
         await self.choose_cluster({endpoint: cluster_id})
         if cluster_id != self.cluster_id:
-            raise grpc.aio.AioRpcError(grpc.StatusCode.ABORTED, grpc.aio.Metadata(), grpc.aio.Metadata(), STRAY, "")
+            raise StrayAnswer
 
     async def choose_cluster(self, known: dict[EtcdEndpoint, int]) -> None:
         """Sets `cluster_id` to that of most endpoints, and asks those that are not known. A tie changes nothing."""
@@ -232,6 +239,7 @@ class EtcdClient:
         votes = Counter(known.values())
         pending = {asyncio.create_task(ask(endpoint)) for endpoint in self.endpoints if endpoint not in known}
         try:
+            # Once a majority agrees, a member that hangs need not be waited for.
             while pending and 2 * max(votes.values()) <= len(self.endpoints):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 votes.update(filter(None, (task.result() for task in done)))
@@ -249,7 +257,7 @@ class EtcdClient:
 
 def _cluster_of(response: Any) -> int:
     """Returns the ID of the answering cluster, or 0. Each response has a header, if only as an unknown field."""
-    if isinstance(response, int):
+    if isinstance(response, int):  # `renew_lease` passes on only the time to live
         return 0
     if not isinstance(response, etcd.RangeResponse):
         response = etcd.Response.FromString(response.SerializeToString())
@@ -258,6 +266,7 @@ def _cluster_of(response: Any) -> int:
 
 def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> DatastoreError | None:
     """Returns the error for a call that every member would refuse, or None if another attempt may succeed."""
+    # These texts come from etcd and gRPC, whose status codes do not tell the causes apart.
     details = error.details() or ""
     if "space exceeded" in details:
         return QuotaExceeded(was_repeated=was_repeated)
@@ -281,5 +290,6 @@ async def _explain(failures: dict[EtcdEndpoint, grpc.aio.AioRpcError]) -> Datast
         urls.setdefault(cause.reason, []).append(endpoint.url)
     reason = ", and ".join(f"etcd at {', '.join(group)} {reason}" for reason, group in urls.items())
     # A member that has answered knows more than one that has not.
-    best = min(causes, key=lambda cause: "quorum" not in cause.reason)
+    answered = [cause for cause in causes if isinstance(cause, NoQuorum)]
+    best = answered[0] if answered else causes[0]
     return DatastoreError(reason, best.advice)

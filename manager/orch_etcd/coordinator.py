@@ -1,7 +1,10 @@
 """Follows the log, stands for election and leads, in one task.
 
-That task either follows or leads, and stops the writer before it follows again. An entry is therefore applied by
-exactly one of the two, however late etcd answers. Watches only wake the task; it decides on linearizable reads.
+A leader learns of an entry from the answer to its write, and a follower by reading the log. An answer can arrive after
+the leadership has ended, so two independent tasks could apply the same entry twice.
+
+One task therefore either follows or leads, and stops the writer before it follows again. Watches can miss changes or
+hang, so the task decides who leads only on linearizable reads of the meta keys (a `View`).
 """
 
 import asyncio
@@ -88,7 +91,8 @@ class Coordinator:
             except DatastoreError as error:
                 if self.problem is None or self.problem.reason != error.reason:
                     _log.error("etcd.unusable", reason=error)
-                self.problem, self.view = error, None
+                self.problem = error
+                self.view = None
                 self._announce(None)
                 self.fail_readers(error)
                 self.has_started.set()
@@ -122,12 +126,13 @@ class Coordinator:
 
     async def _follow(self) -> Leader:
         """Applies the log until this manager is elected and has applied all of it."""
-        state, records = self._connection.state, deque[etcd.KeyValue](maxlen=_WATCHED_RECORDS)
+        state = self._connection.state
+        records = deque[etcd.KeyValue](maxlen=_WATCHED_RECORDS)
 
         def watched(items: list[etcd.KeyValue]) -> None:
             records.extend(item for item in items if item.value)
             self._wake.set()
-            if not items:
+            if not items:  # the watch has just started, and may have missed changes
                 self.refresh()
 
         async def follow() -> Leader:
@@ -138,8 +143,10 @@ class Coordinator:
                 await self._local.apply_sealed(state, items)
                 self._check_membership()
                 has_gap = bool(items) and items[-1].key > state.keys.record(self._local.applied.index)
-                if (has_gap or self._is_refresh_due()) and (leader := await self._follow_once()):
-                    return leader
+                if has_gap or self._is_refresh_due():
+                    leader = await self._follow_once()
+                    if leader is not None:
+                        return leader
 
         watch = state.client.watch(state.keys.log, end_of(state.keys.log), watched)
         leader: Leader = await run_together(watch, self._watch_leader(), follow())
@@ -159,20 +166,24 @@ class Coordinator:
             self.refresh()
             return None
         await self._register(view)
-        self.problem, leader = None, view.leader
+        self.problem = None
+        leader = view.leader
         is_own = leader is not None and leader.raft_id == self._connection.member.raft_id
+        # etcd was restored from a backup. Agents reject its older term, so an election must replace even a live leader.
         is_rewound = view.term < self._connection.member.term
         holds_lease = leader is not None and leader.lease_id == self.lease.id
         if holds_lease and not self._is_voter():
             await self.lease.revoke()  # lets a voter take over
             self.refresh()
             return None
-        if holds_lease and self._may_lead() and not is_rewound and view.term > self._led_term:
+        # A term is led only once, because a write from the first time may still arrive.
+        is_fresh_term = not is_rewound and view.term > self._led_term
+        if holds_lease and is_fresh_term and self._may_lead():
             return leader
         self._announce(None if is_own else leader)
         self._release_readers(readers)
-        # A term is led only once, because a write from the first time may still arrive.
-        if self._may_lead() and (leader is None or holds_lease or is_rewound):
+        needs_election = leader is None or holds_lease or is_rewound
+        if needs_election and self._may_lead():
             with contextlib.suppress(DatastoreFull):
                 await self.elect(view, self._connection.member.raft_id, self.lease.id)
                 return None
@@ -205,9 +216,11 @@ class Coordinator:
             changed = self._wait_for_change(announced)
             if leader is None or member is None:
                 await changed
+            elif member.address:
+                replaced = self._replace_after_exit(leader, member.address)
+                await run_together(changed, self._wait_for_new_address(member), replaced)
             else:
-                exits = [self._replace_after_exit(leader, member.address)] if member.address else []
-                await run_together(changed, self._wait_for_new_address(member), *exits)
+                await run_together(changed, self._wait_for_new_address(member))
 
     async def _wait_for_new_address(self, member: Member) -> None:
         while self._local.membership.find(member.raft_id) == member:  # noqa: ASYNC110  # too rare for an event
@@ -222,7 +235,8 @@ class Coordinator:
         location = parse_address(address)
         await wait_for_exit(location.host, location.port)
         _log.info("etcd.leader_refuses_connections", leader=f"{leader.raft_id:x}")
-        view, raft_id = self.view, self._connection.member.raft_id
+        view = self.view
+        raft_id = self._connection.member.raft_id
         if view is not None and view.leader == leader and self._may_lead():
             with contextlib.suppress(DatastoreError):
                 # A firewall can refuse connections too, so the leader gets a chance to object.
@@ -295,7 +309,8 @@ class Coordinator:
     async def _hand_over_when_isolated(self, leader: Leader) -> None:
         def followers() -> list[Member]:
             alive = self.view.alive if self.view is not None else {}
-            return [each for each in self._local.membership.voters if each.raft_id in alive.keys() - {leader.raft_id}]
+            other_ids = alive.keys() - {leader.raft_id}
+            return [voter for voter in self._local.membership.voters if voter.raft_id in other_ids]
 
         while True:
             successor = (await wait_for_isolation(followers)).raft_id
@@ -314,11 +329,15 @@ class Coordinator:
         while True:
             self._applied.clear()
             await self._applied.wait()
-            quota_share = self._connection.monitor.quota_bytes // _QUOTA_SHARE or options.snapshot_every_bytes
-            is_due = applied.bytes_since_snapshot >= min(options.snapshot_every_bytes, quota_share)
+            limit_bytes = options.snapshot_every_bytes
+            if quota_share := self._connection.monitor.quota_bytes // _QUOTA_SHARE:  # 0 if etcd does not tell
+                limit_bytes = min(limit_bytes, quota_share)
+            is_due = applied.bytes_since_snapshot >= limit_bytes
             if is_due or applied.index - self._snapshot_index >= options.snapshot_every_entries:
-                self._snapshot_index, applied.bytes_since_snapshot = applied.index, 0
+                self._snapshot_index = applied.index
+                applied.bytes_since_snapshot = 0
                 if not await writer.save_snapshot(compact=not self._connection.access.spec.skip_compaction):
+                    # This makes the next attempt due with the first entry after the pause.
                     self._snapshot_index = -options.snapshot_every_entries
                     await asyncio.sleep(_SNAPSHOT_RETRY_S)
 
@@ -346,9 +365,10 @@ class Coordinator:
         view = await self._connection.state.view()
         if view.last_index < applied_before:
             raise LogRewound
-        if self.view is not None and self.writer is None and view.snapshot != self.view.snapshot:
-            applied.bytes_since_snapshot = 0
         if self.writer is None:
+            # A follower counts from the leader's last snapshot, so that the next is on time if it takes over.
+            if self.view is not None and view.snapshot != self.view.snapshot:
+                applied.bytes_since_snapshot = 0
             self._snapshot_index = view.snapshot.meta.index
         self.view = view
         self._connection.saw_term(view.term)
@@ -390,6 +410,7 @@ async def run_together(*coroutines: Coroutine[Any, Any, Any]) -> Any:
         for task in tasks:
             task.cancel()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    # A fatal error must not be lost because another coroutine ended at the same time.
     for outcome in outcomes:
         if isinstance(outcome, FatalError):
             raise outcome

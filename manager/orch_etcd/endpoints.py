@@ -17,6 +17,7 @@ import grpc.aio
 from cryptography import x509
 
 from orch_consensus.errors import DatastoreError
+from orch_etcd.errors import NoQuorum
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_rpc.channels import CLIENT_OPTIONS
 
@@ -47,6 +48,13 @@ STRAY = "belongs to another etcd cluster than the other endpoints"
 STRAY_ADVICE = "stop that member, delete its data, and add it to the others with `etcdctl member add`"
 
 
+class StrayAnswer(grpc.aio.AioRpcError):
+    """An answer came from another etcd cluster. It counts as a failed call, so the next endpoint is tried."""
+
+    def __init__(self) -> None:
+        super().__init__(grpc.StatusCode.ABORTED, grpc.aio.Metadata(), grpc.aio.Metadata(), STRAY, "")
+
+
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
     """The contents of the TLS files, in PEM. Each is empty if the file is not set."""
@@ -65,16 +73,18 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     Raises:
         DatastoreError: A file is missing or malformed, or the key does not belong to the certificate.
     """
+    # A joining manager receives the CA in `ca_pem`, and need not have the file.
     has_ca_file = spec.ca_file and (not spec.ca_pem or os.path.exists(spec.ca_file))  # noqa: PTH110  # never raises
     ca = _read(spec.ca_file, "CA certificate") if has_ca_file else spec.ca_pem.encode()
     ca = re.sub(rb"[^\0-\x7f]", b"?", ca)  # Python refuses such characters even in the comments of a bundle
-    certificate, key = _read(spec.cert_file, "client certificate"), _read(spec.key_file, "client key")
+    certificate = _read(spec.cert_file, "client certificate")
+    key = _read(spec.key_file, "client key")
     try:
         context = ssl.create_default_context(cadata=ca.decode("ascii") or None)
     except ssl.SSLError:
         reason = f"{spec.ca_file} is not a certificate in PEM format"
         raise DatastoreError(reason, "use the certificate of the CA that signed etcd's") from None
-    ca = b"".join(certificate + b"\n" for certificate in _CERTIFICATE.findall(ca))  # The file may also hold a key.
+    ca = b"".join(block + b"\n" for block in _CERTIFICATE.findall(ca))  # The file may also hold a key.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in gRPC
     context.minimum_version = ssl.TLSVersion.TLSv1_3  # see orch_rpc
     expiry_unix_ms = 0
@@ -97,7 +107,7 @@ def _read(path: str, what: str) -> bytes:
         return b""
     advice = "put the file there, on this manager's host"
     try:
-        if Path(path).stat().st_size not in range(1, _FILE_BYTES):  # pipes and devices have no size
+        if not 0 < Path(path).stat().st_size < _FILE_BYTES:  # pipes and devices have no size
             raise DatastoreError(f"the {what} for etcd, {path}, is empty or too large", advice)
         return Path(path).read_bytes()
     except OSError as error:
@@ -115,7 +125,8 @@ class EtcdEndpoint:
 
     def connect(self) -> None:
         """Creates a new channel, which looks up the host name again. The caller must close the previous one."""
-        self.connected_s, tls_files = asyncio.get_running_loop().time(), self._tls_files
+        self.connected_s = asyncio.get_running_loop().time()
+        tls_files = self._tls_files
         target = f"dns:///{self._parts.netloc}"
         if self._parts.scheme == "https":
             tls = grpc.ssl_channel_credentials(
@@ -137,10 +148,11 @@ class EtcdEndpoint:
     def explain(self, failure: grpc.aio.AioRpcError) -> DatastoreError:  # noqa: PLR0911  # one for each cause
         """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
         details = failure.details() or ""
-        if details == STRAY:
+        if isinstance(failure, StrayAnswer):
             return DatastoreError(STRAY, STRAY_ADVICE)
+        # These texts come from etcd and gRPC, whose status codes do not tell the causes apart.
         if "no leader" in details:
-            return DatastoreError("has no quorum", "start or reconnect more than half of etcd's members")
+            return NoQuorum("has no quorum", "start or reconnect more than half of etcd's members")
         if "for learner" in details:
             return DatastoreError("is a learner", "promote it with `etcdctl member promote`")
         try:
@@ -150,7 +162,7 @@ class EtcdEndpoint:
         if not is_etcd or failure.code() is grpc.StatusCode.UNIMPLEMENTED:
             return DatastoreError("does not serve etcd's API", "use etcd's client URL, not its peer URL")
         if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED or any(text in details for text in _TIMED_OUT):
-            return DatastoreError("is too slow or has no quorum", CHECK_ETCD)
+            return NoQuorum("is too slow or has no quorum", CHECK_ETCD)
         if any(text in details for text in _NO_CONNECTION):
             return DatastoreError("was unreachable a moment ago", f"try again, and {CHECK_ETCD}")
         return DatastoreError(f"fails with {details[:200]!r}", CHECK_ETCD)

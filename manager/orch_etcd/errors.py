@@ -20,6 +20,10 @@ class Obsolete(DatastoreError):
     """A request names a lease that has expired or a revision that was compacted."""
 
 
+class NoQuorum(DatastoreError):
+    """A member of etcd answers, but has no quorum or is too slow to reach it."""
+
+
 class LogRewound(FatalError):
     """etcd no longer has entries that this manager has applied."""
 

@@ -8,6 +8,7 @@ import errno
 from collections.abc import Callable, Sequence
 
 from orch_consensus.engine import Member
+from orch_consensus.quorum import majority
 from orch_rpc.addresses import parse_address
 
 #: Together, these outlast the lease of a manager that is down, and end before a node's heartbeat times out.
@@ -31,8 +32,10 @@ async def wait_for_isolation(followers: Callable[[], Sequence[Member]]) -> Membe
             continue
         verdicts = await asyncio.gather(*(_is_silent(other.address) for other in others))
         silent = [other for other, is_silent in zip(others, verdicts, strict=True) if is_silent]
+        # A manager whose lease has ended meanwhile is down, not cut off.
         silent = [other for other in silent if other in followers()]
-        rounds = rounds + 1 if 2 * len(silent) > len(others) + 1 else 0
+        is_cut_off = len(silent) >= majority(len(others) + 1)
+        rounds = rounds + 1 if is_cut_off else 0
         if rounds >= _ROUNDS:
             return silent[0]
 

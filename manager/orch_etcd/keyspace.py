@@ -87,14 +87,16 @@ class Keyspace:
     def verify(self, item: etcd.KeyValue) -> list[int]:
         """Decodes the result of `sign`. Raises `DatastoreError` if it was altered."""
         with contextlib.suppress(ValueError):
-            numbers = [int(word) for word in item.value.split()[:-1][:2]]
+            *words, _tag = item.value.split()
+            numbers = [int(word) for word in words[:2]]  # no signed value has more
             if hmac.compare_digest(item.value, self.sign(item.key, *numbers)):
                 return numbers
         raise damaged(item.key)
 
     def seal(self, key: bytes, value: bytes) -> bytes:
         """Encrypts a value with AES-256-GCM. It can only be opened under the same key of the same state."""
-        key_id, salt = self._keyring.current_id, new_salt()
+        key_id = self._keyring.current_id
+        salt = new_salt()
         cipher = self._keyring.cipher(key_id, salt, self.state_id.encode(), _KEY_FILE)
         return key_id + salt + cipher.encrypt(_NONCE, value, key.removeprefix(self.root))
 

@@ -30,7 +30,8 @@ class Lease:
         """Obtains a new lease. Raises `DatastoreError` on failure."""
         asked_s = asyncio.get_running_loop().time()
         granted = await self._client.grant_lease(self._ttl_s)
-        self.id, self._valid_until_s = granted.id, asked_s + granted.ttl_s
+        self.id = granted.id
+        self._valid_until_s = asked_s + granted.ttl_s
 
     async def revoke(self) -> None:
         """Ends the lease, so that nobody has to wait for it. Raises `DatastoreError` on failure."""
@@ -45,13 +46,15 @@ class Lease:
         """
         while True:
             await asyncio.sleep(self._ttl_s / _RENEWALS_PER_TTL)
-            if not (lease_id := self.id) or not is_healthy():
+            lease_id = self.id
+            if not lease_id or not is_healthy():
                 continue
             asked_s = asyncio.get_running_loop().time()
             with contextlib.suppress(DatastoreError):  # the engine's own reads find and report the cause
                 ttl_s = await self._client.renew_lease(lease_id)
-                if self.id == lease_id:
+                if self.id == lease_id:  # it may have been revoked during the call
                     was_valid = bool(self.remaining_s)
-                    self.id, self._valid_until_s = lease_id if ttl_s else 0, asked_s + ttl_s
-                    if not (was_valid and ttl_s):
+                    self.id = lease_id if ttl_s else 0
+                    self._valid_until_s = asked_s + ttl_s
+                    if not was_valid or not ttl_s:
                         on_change()

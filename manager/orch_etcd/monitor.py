@@ -39,8 +39,10 @@ class Monitor:
         """Asks all endpoints at once and updates `status`."""
         client = self._client
         quotas = {each.url: each.quota_bytes for each in self.status.endpoints if not each.problem}
+        # An operator may be raising the quota of a full etcd.
         if self.status.is_full or time.monotonic() > self._measured_quota_s + _QUOTA_S:
-            self._measured_quota_s, quotas = time.monotonic(), {}
+            self._measured_quota_s = time.monotonic()
+            quotas = {}
         reports = await asyncio.gather(
             *(_measure(client, each, keys, quotas.get(each.url)) for each in client.endpoints)
         )

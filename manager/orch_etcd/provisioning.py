@@ -54,7 +54,9 @@ async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
         await state.client.check_endpoints(state.keys.state)
         found = (await state.client.get(state.keys.state)).kvs
         written = (await state.client.get(state.keys.written)).kvs
-        return describe(found[0])["id"] if found and written and _number(written[0]) >= index else ""
+        if not found or not written:
+            return ""
+        return describe(found[0])["id"] if _number(written[0]) >= index else ""
 
 
 def _number(item: KeyValue) -> int:
@@ -106,6 +108,7 @@ async def create_state(
                 *state.switch_to(manifest),
             ],
         )
+        # The result of the transaction does not tell: a repeated attempt fails if the first has succeeded.
         if [item.value for item in (await state.client.get(keys.state)).kvs] != [description]:
             await state.discard_parts(manifest)
             raise DatastoreError(f"another cluster has just taken the prefix {keys.prefix} in etcd", _OTHER_PREFIX)

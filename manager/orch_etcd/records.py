@@ -66,7 +66,8 @@ class SnapshotManifest:
     def from_bytes(cls, data: bytes) -> "SnapshotManifest":
         """Decodes a manifest."""
         index, term, members, removed, name, parts = json.loads(data)
-        return cls(SnapshotMeta(index, term, Membership(tuple(map(_member, members)), frozenset(removed))), name, parts)
+        membership = Membership(tuple(map(_member, members)), frozenset(removed))
+        return cls(SnapshotMeta(index, term, membership), name, parts)
 
 
 def encode_change(change: MembershipChange) -> bytes:

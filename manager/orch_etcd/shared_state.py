@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -81,7 +82,8 @@ class SharedState:
             )
         try:
             snapshot = SnapshotManifest.from_bytes(keys.open(keys.manifest, found[keys.manifest].value))
-            (term,), (last_index, last_term) = keys.verify(found[keys.term]), keys.verify(found[keys.written])
+            (term,) = keys.verify(found[keys.term])
+            last_index, last_term = keys.verify(found[keys.written])
             leased = {key: item.lease for key, item in found.items() if item.lease}  # others would never expire
             leader = None
             if keys.leader in leased:
@@ -139,7 +141,8 @@ class SharedState:
 
         Returns False otherwise, which includes that an earlier attempt has appended it.
         """
-        keys, first, last = self.keys, record.entries[0], record.entries[-1]
+        keys = self.keys
+        first, last = record.entries[0], record.entries[-1]
         return await self.client.transact(
             [
                 has_value(keys.leader, leader.fence),
@@ -170,7 +173,7 @@ class SharedState:
 
     async def write_parts(self, meta: SnapshotMeta, data: bytes) -> SnapshotManifest:
         """Stores the data of a snapshot. It has no effect until its manifest is written."""
-        manifest = SnapshotManifest(meta, secrets.token_hex(8), -(-len(data) // _PART_BYTES))
+        manifest = SnapshotManifest(meta, secrets.token_hex(8), parts=math.ceil(len(data) / _PART_BYTES))
         try:
             for number in range(manifest.parts):
                 key = self.keys.part(manifest, number)
@@ -188,7 +191,8 @@ class SharedState:
 
     def switch_to(self, manifest: SnapshotManifest) -> list[etcd.RequestOp]:
         """Returns the operations that make a snapshot the only one."""
-        keys, parts = self.keys, self.keys.parts(manifest)
+        keys = self.keys
+        parts = self.keys.parts(manifest)
         return [
             put(keys.manifest, keys.seal(keys.manifest, manifest.to_bytes())),
             delete(keys.snapshots, parts),

@@ -86,7 +86,8 @@ class Writer:
             self._is_idle.clear()
             while batch := proposals.take_batch(_BATCH_ENTRIES, max_batch_bytes):
                 proposals.written(batch, applied.index + 1, self.leader.term)
-                record = Record([Entry(each.index, each.term, _kind(each), each.data) for each in batch], applied.term)
+                entries = [Entry(each.index, each.term, _kind(each), each.data) for each in batch]
+                record = Record(entries, previous_term=applied.term)
                 if await self._append(record, batch):
                     self._local.apply(record)
                     self._on_applied()
@@ -112,11 +113,13 @@ class Writer:
                     self._observer.synced(time.monotonic() - started_s, len(batch), len(sealed))
                     return True
             except QuotaExceeded as error:
-                full, may_arrive = error, may_arrive or error.was_repeated
+                full = error
+                may_arrive = may_arrive or error.was_repeated
+            # A refusal proves nothing: an unanswered attempt may have succeeded, and a full etcd may still write.
             found = [item.value for item in (await state.client.get(key)).kvs]
             if found == [sealed]:
                 return True
-            if full is None:
+            if full is None:  # a condition has failed, so this term is over
                 # A later leader may have trimmed the record, in which case the outcome is unknown.
                 if found or (await state.view()).last_index == index - 1:
                     self._refuse(batch, NotLeader(None, self.leader.raft_id))

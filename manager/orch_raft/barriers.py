@@ -48,8 +48,10 @@ class ReadBarriers:
         for context, waiting in list(self._rounds.items()):
             if all(reader.done() for reader in waiting.readers):
                 del self._rounds[context]
-            elif now_s - waiting.requested_s >= _RETRY_INTERVAL_S and core.read_index(context) is None:
-                waiting.requested_s = now_s
+            elif now_s - waiting.requested_s >= _RETRY_INTERVAL_S:
+                refused = core.read_index(context)
+                if refused is None:
+                    waiting.requested_s = now_s
 
     def confirm(self, read: ConfirmedRead) -> None:
         """Records that a quorum confirmed a read index."""
@@ -66,7 +68,7 @@ class ReadBarriers:
                 for reader in readers:
                     if not reader.done():
                         reader.set_result(applied_index)
-        self._confirmed = [pair for pair in self._confirmed if pair[0] > applied_index]
+        self._confirmed = [(index, readers) for index, readers in self._confirmed if index > applied_index]
 
     def stop(self, error: EngineStopped) -> None:
         """Fails all waiting readers."""

@@ -180,18 +180,7 @@ class ReplicatedEngine:
         """Returns the current status."""
         loop = self._loop
         if loop is None:
-            return EngineStatus(
-                member_id=self._member_id,
-                role=Role.STOPPED if self._failure is None else Role.FAILED,
-                term=0,
-                leader_id=None,
-                commit_index=0,
-                applied_index=0,
-                last_index=0,
-                last_snapshot_index=0,
-                waiting_proposals=0,
-                members=(),
-            )
+            return EngineStatus.before_start(self._member_id, Role.STOPPED if self._failure is None else Role.FAILED)
         return loop.status()
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:
@@ -258,8 +247,8 @@ class ReplicatedEngine:
 
     def messages_arrived(self, messages: Sequence[Message]) -> None:
         """Queues messages from a peer."""
-        if (loop := self._loop) is not None and loop.running:
-            loop.deliver(messages)
+        if self._loop is not None and self._loop.running:
+            self._loop.deliver(messages)
 
     async def wait_for_room(self) -> None:
         """Waits until the inbox can take more messages."""
@@ -268,14 +257,14 @@ class ReplicatedEngine:
 
     def unreachable(self, raft_id: int) -> None:
         """Reports that messages to a member were dropped."""
-        if (loop := self._loop) is not None and loop.running:
-            loop.report_unreachable(raft_id)
+        if self._loop is not None and self._loop.running:
+            self._loop.report_unreachable(raft_id)
 
     def snapshot_sent(self, raft_id: int, *, ok: bool) -> None:
         """Reports whether a snapshot was delivered."""
         self._observer.snapshot_sent(ok=ok)
-        if (loop := self._loop) is not None and loop.running:
-            loop.report_snapshot(raft_id, ok=ok)
+        if self._loop is not None and self._loop.running:
+            self._loop.report_snapshot(raft_id, ok=ok)
 
     def member(self, raft_id: int) -> Member | None:
         """Returns the member with this ID, or None if it is unknown."""
@@ -311,7 +300,8 @@ class ReplicatedEngine:
         storage, disk = self._opened()
         self._member_id = storage.member.raft_id
         if recovered.state is not None:
-            (await disk.run(partial(self._state_machine.restore, recovered.state)))()
+            install = await disk.run(partial(self._state_machine.restore, recovered.state))
+            install()
         config = CoreConfig(
             self._member_id,
             election_ticks=self._options.election_ticks,
@@ -336,7 +326,9 @@ class ReplicatedEngine:
 
     async def _hand_over(self) -> None:
         loop = self._loop
-        if loop is None or not loop.is_leader or self._failure is not None or len(loop.membership.voters) < 2:
+        if loop is None or self._failure is not None:
+            return
+        if not loop.is_leader or len(loop.membership.voters) < 2:
             return
         try:
             await self.transfer_leadership(loop.best_successor(), timeout_s=_HANDOVER_TIMEOUT_S)
@@ -380,6 +372,7 @@ class ReplicatedEngine:
     def _require_leader(self) -> RaftLoop:
         loop = self._require_running()
         if not loop.is_ready_leader:
+            # A new leader that is still applying earlier entries must not refer the caller to itself.
             raise NotLeader(loop.leader_id if loop.leader_id != self._member_id else None, self._member_id)
         return loop
 

@@ -96,6 +96,7 @@ class RaftLoop:
             storage, disk, state_machine, options=options, observer=observer, last_index=snapshot.index
         )
         self._incoming = IncomingSnapshots(storage.snapshots)
+        #: The last index of each batch of proposals that may still be uncommitted.
         self._batch_ends: deque[int] = deque()
         self._scheduled = False
         self._ticks_due = 0
@@ -321,6 +322,7 @@ class RaftLoop:
             self._process_ready(core.ready())
         self._writer.write_next()
         self._apply_some(core)
+        # Applying a membership change can produce more work, such as the messages of a leader that steps down.
         while core.has_ready():
             self._process_ready(core.ready())
         self._writer.write_next()
@@ -339,6 +341,7 @@ class RaftLoop:
         for message in messages:
             core.step(message)
         if any(message.kind is MessageKind.SNAPSHOT for message in messages):
+            # A staged snapshot blocks the next one, so it must go at once if the core has no use for it.
             ready = core.ready()
             self._process_ready(ready)
             if ready.snapshot is None:
@@ -431,7 +434,8 @@ class RaftLoop:
 
     def best_successor(self) -> int:
         """Returns the most up-to-date reachable voter, or this member if there is none."""
-        return next(iter(self._successors()), self._core.raft_id)
+        successors = self._successors()
+        return successors[0] if successors else self._core.raft_id
 
     def _successors(self) -> list[int]:
         voters = {voter.raft_id for voter in self.membership.voters}
@@ -447,7 +451,8 @@ class RaftLoop:
 
     def _update_role(self, core: RaftNode) -> None:
         """Handles a role change and publishes the current leadership."""
-        roles, before = self._roles, self._roles.role
+        roles = self._roles
+        before = self._roles.role
         if (core.leader_id, core.term) != (roles.leader_id, roles.term):
             self._watch_leader(core.leader_id)
         if roles.update(core):
@@ -478,9 +483,9 @@ class RaftLoop:
 
     def _maybe_snapshot(self, core: RaftNode) -> None:
         applier = self._applier
-        if applier.index <= self._writer.synced_index and self._snapshotter.is_due(
-            applier.index, applier.bytes_since_snapshot
-        ):
+        if applier.index > self._writer.synced_index:
+            return  # after a crash, the log on disk would end before the snapshot
+        if self._snapshotter.is_due(applier.index, applier.bytes_since_snapshot):
             applier.bytes_since_snapshot = 0
             meta = SnapshotMeta(applier.index, applier.term, core.membership)
             self._snapshotter.take(meta, self._snapshot_taken, self.fail)
@@ -521,10 +526,11 @@ class RaftLoop:
         # Do not make up for missed ticks, or a local stall would make healthy peers look unreachable.
         self._ticks_due = 1
         self._proposals.expire(now_s)
-        should_hand_over = self._watchdog.should_hand_over(now_s) and self._roles.is_leader
-        if should_hand_over and (successor := self._watchdog.choose_successor(self._successors(), now_s)):
-            _log.error("raft.handover_started", reason="the event loop stalls repeatedly")
-            self._core.transfer(successor)
+        if self._watchdog.should_hand_over(now_s) and self._roles.is_leader:
+            successor = self._watchdog.choose_successor(self._successors(), now_s)
+            if successor:
+                _log.error("raft.handover_started", reason="the event loop stalls repeatedly")
+                self._core.transfer(successor)
         self._wake()
 
     def _schedule_expiry(self, timeout_s: float) -> None:

@@ -109,11 +109,10 @@ class LogWriter:
             readies.append(self._waiting.popleft())
         hard_state = self._unsynced_hard_state
         self._unsynced_hard_state = None
-        entries: Sequence[Entry] = readies[0].entries if len(readies) == 1 else []
+        entries: list[Entry] = []
         for ready in readies:
             hard_state = ready.hard_state or hard_state
-            if len(readies) > 1:
-                entries = [*entries, *ready.entries]
+            entries += ready.entries
         self._writing = tuple(readies)
         self._append(entries, hard_state)
 
@@ -176,7 +175,8 @@ class LogWriter:
     def _snapshot_written(self, install: Any, error: BaseException | None) -> None:
         if not self._succeeded(error):
             return
-        (ready,), self._writing = self._writing, ()
+        (ready,) = self._writing
+        self._writing = ()
         assert ready.snapshot is not None
         self._unsynced_hard_state = None
         self._events.install(ready.snapshot, install)

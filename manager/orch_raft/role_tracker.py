@@ -42,7 +42,9 @@ class RoleTracker:
         """Publishes the leadership if it has changed."""
         is_leader = self.role is Role.LEADER and applied_index >= self._election_index
         change = LeadershipChange(self.term, is_leader=is_leader, leader_id=self.leader_id or None)
-        if change != self._announced and (self.leader_id or self._announced.leader_id):
+        # Failed elections raise the term, but watchers already know that there is no leader.
+        is_still_leaderless = not self.leader_id and not self._announced.leader_id
+        if change != self._announced and not is_still_leaderless:
             self._publish(change)
 
     def announce_start(self) -> None:

@@ -53,7 +53,8 @@ class Snapshotter:
         if self._closed or (self._task is not None and not self._task.done()):
             return False
         since = applied_index - self.last_index
-        if since > 0 and self._retire_after is not None and applied_index >= self._retire_after:
+        retires_keys = self._retire_after is not None and applied_index >= self._retire_after
+        if since > 0 and retires_keys:
             return True
         return since >= self._options.snapshot_every_entries or bytes_since >= self._options.snapshot_every_bytes
 
@@ -121,6 +122,7 @@ class Snapshotter:
         self._observer.snapshot_written(time.monotonic() - started_s, size_bytes)
         _log.info("raft.snapshot_written", index=meta.index, term=meta.term, bytes=size_bytes)
         retires_keys = self._retire_after is not None and meta.index >= self._retire_after
+        # Entries that are kept for slow followers would still need the old keys.
         through_index = meta.index if retires_keys else meta.index - self._options.keep_entries
         try:
             await self._disk.run(lambda: storage.log.release(through_index))

@@ -220,6 +220,7 @@ def bootstrap_cluster(
             MemberFile(member.raft_id, MemberPhase.BOOTSTRAPPING).write(files, directory / _MEMBER)
             keyring = create_key_file(files, directory / _KEY, unlock_key)
             if index > BOOTSTRAP_INDEX:
+                # Recovery takes such a snapshot without any segment for a lost log.
                 log = DurableLog(files, directory / _LOG, keyring, options)
                 log.append((), HardState(term, 0, index))
                 log.close()
@@ -323,7 +324,7 @@ def _open_locked(
 ) -> tuple[Storage, RecoveredState]:
     keyring = read_key_file(files, directory / _KEY, unlock_key)
     if not is_sealed(files, directory / _KEY):
-        unlock_key = None
+        unlock_key = None  # autolock is off, so a key rotation must not seal the file again
     member = MemberFile.read(files, directory / _MEMBER)
     if member is None:
         raise SnapshotCorrupt(directory / _MEMBER, 0, "the member file is missing")

@@ -31,7 +31,7 @@ class LoopWatchdog:
 
     def __init__(self, options: EngineOptions) -> None:
         self._tick_s = options.tick_s
-        self._stall_s = options.election_ms / 2000
+        self._stall_s = options.election_ms / 1000 / 2
         self._last_s = self._last_cpu_s = 0.0
         #: The stalls in which the host held this process back.
         self._stalls: deque[float] = deque(maxlen=_STALLS)
@@ -42,7 +42,9 @@ class LoopWatchdog:
     def tick(self, now_s: float, cpu_s: float) -> float:
         """Records a tick and the process's CPU time. Returns the length of the preceding stall in seconds, or 0."""
         late_s = now_s - self._last_s - self._tick_s if self._last_s else 0.0
-        busy_s, self._last_s, self._last_cpu_s = cpu_s - self._last_cpu_s, now_s, cpu_s
+        busy_s = cpu_s - self._last_cpu_s
+        self._last_s = now_s
+        self._last_cpu_s = cpu_s
         if late_s < self._stall_s:
             return 0.0
         self._stalled_s = now_s

@@ -268,7 +268,7 @@ EXTRA_BUGS = (
     ),
     _variant(
         "applies before the snapshot is installed",
-        (_NODE, "            if log.has_committed and not state.installing\n", "            if log.has_committed\n"),
+        (_NODE, "if log.has_committed and not state.installing:", "if log.has_committed:"),
     ),
     _variant(
         "a removed leader counts itself until the end",

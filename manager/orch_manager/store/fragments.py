@@ -55,10 +55,10 @@ class Reassembler:
         if not entry.startswith(_MARKER):
             return entry
         _, previous_index, is_last = _HEADER.unpack_from(entry)
-        if not previous_index:
+        if not previous_index:  # the first fragment of a transaction
             collected = ()
         elif previous_index != last_index or not collected:
-            return b""
+            return b""  # another entry has interrupted this transaction
         collected += (entry[_HEADER.size :],)
         if is_last:
             return b"".join(collected)

@@ -33,9 +33,7 @@ class Journal:
     def record(self, index: int, events: Iterable[Event]) -> None:
         """Adds the writes of a log entry."""
         for event in events:
-            item, key = event.new or event.old, event.object_id
-            service_id = item.service_id if isinstance(item, Task) else key if isinstance(item, Service) else ""
-            self._writes.append(Written(index, event.kind, key, service_id))
+            self._writes.append(Written(index, event.kind, event.object_id, _service_id(event)))
         while len(self._writes) > _WRITES:
             self._complete_after = self._writes.popleft().log_index
 
@@ -44,3 +42,10 @@ class Journal:
         if index < self._complete_after:
             return None
         return list(takewhile(lambda write: write.log_index > index, reversed(self._writes)))
+
+
+def _service_id(event: Event) -> str:
+    item = event.new or event.old
+    if isinstance(item, Task):
+        return item.service_id
+    return event.object_id if isinstance(item, Service) else ""

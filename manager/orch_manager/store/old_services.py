@@ -52,7 +52,8 @@ def from_old_form(old: Service) -> Service:
     service = without_new_fields(old)
     service.revision = 1
     if old.HasField("previous_spec"):
-        service.revision, service.previous.number = 2, 1
+        service.revision = 2
+        service.previous.number = 1
         service.previous.spec.CopyFrom(old.previous_spec)
         service.previous.spec_version = old.previous_spec_version
         service.previous.outcome = RELEASE_OUTCOME_SUPERSEDED if old.previous_never_ran else RELEASE_OUTCOME_SUCCEEDED
@@ -61,7 +62,8 @@ def from_old_form(old: Service) -> Service:
     elif _has_earlier_program(old) and not may_have_only_waited(old):
         service.stable_revision = service.previous.number
     if old.waits_for:
-        service.wait.message, service.wait.since_unix_ms = old.waits_for, old.waits_since_unix_ms
+        service.wait.message = old.waits_for
+        service.wait.since_unix_ms = old.waits_since_unix_ms
     return service
 
 
@@ -75,5 +77,6 @@ def to_old_form(service: Service) -> Service:
         old.previous_spec_version = service.previous.spec_version
         old.previous_never_ran = not can_roll_back(service)
     old.has_run = is_stable(service)
-    old.waits_for, old.waits_since_unix_ms = service.wait.message, service.wait.since_unix_ms
+    old.waits_for = service.wait.message
+    old.waits_since_unix_ms = service.wait.since_unix_ms
     return old

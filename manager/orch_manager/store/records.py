@@ -32,6 +32,7 @@ def write(change: StoreChange, old: StoreObject | None, new: StoreObject) -> Non
         if previous is not None and previous == value:
             part.ClearField(field.name)
         elif previous is not None:
+            # `rebuild` merges, which would add to an old list, map or message instead of replacing it.
             change.cleared_fields.append(field.number)
     change.cleared_fields.extend(field.number for field in before if field.name not in _ALWAYS)
     if old is not None and old.meta.created_at_unix_ms == new.meta.created_at_unix_ms:
@@ -41,7 +42,8 @@ def write(change: StoreChange, old: StoreObject | None, new: StoreObject) -> Non
 def write_status(change: StoreChange, old: Task, new: Task) -> None:
     """Does the work of `write` faster, for a task of which only the status and the time of its start have changed."""
     part = change.object.task
-    part.id, part.meta.version_index = new.id, new.meta.version_index
+    part.id = new.id
+    part.meta.version_index = new.meta.version_index
     part.meta.updated_at_unix_ms = new.meta.updated_at_unix_ms
     part.status.CopyFrom(new.status)
     change.cleared_fields.append(Task.STATUS_FIELD_NUMBER)
@@ -63,7 +65,7 @@ def rebuild(change: StoreChange, part: Any, old: StoreObject | None) -> StoreObj
 
 
 def leave_out_inherited(change: StoreChange, service: Service) -> None:
-    """Takes out of a task's record what equals a part of its service, as the record will find that."""
+    """Takes out of a task's record what equals a part of `service`, the version that the record will find."""
     part: Any = change.object.task
     for field, value in part.ListFields():
         if field.number in _INHERITED and _INHERITED[field.number](service) == value:

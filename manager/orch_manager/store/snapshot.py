@@ -33,7 +33,8 @@ def snapshot_writer(
     # Until the state is converted, managers of the earlier release must be able to read its snapshots and backups.
     cluster = cluster_of(state)
     tasks = state.all(Task) if is_converted(cluster) else []
-    items = [item for kind in KINDS if kind is not Task or not tasks for item in state.all(kind)]
+    whole_kinds = [kind for kind in KINDS if kind is not Task] if tasks else KINDS
+    items = [item for kind in whole_kinds for item in state.all(kind)]
 
     def write(stream: BinaryIO) -> None:
         header = StoreSnapshotHeader(

@@ -39,14 +39,19 @@ class FrozenState(PendingState):
     def find(self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects that match every key."""
         with self._lock:
-            found, own = self._base.find(kind, **keys), self._overrides.get(kind)
-            hidden, earlier = (set(own.items), own.find(keys)) if own else (set(), [])
+            found = self._base.find(kind, **keys)
+            own = self._overrides.get(kind)
+            if own is None:
+                return found
+            hidden = set(own.items)
+            earlier = own.find(keys)
         # A write waits for the lock on the event loop, so the slow part runs without it.
-        return [item for item in found if item.id not in hidden] + earlier if hidden else found
+        return [item for item in found if item.id not in hidden] + earlier
 
     def hide(self, events: Iterable[Event]) -> None:
         """Hides changes to the live state. The caller holds the lock."""
         for event in events:
+            # Only the first change of an object has its version at the frozen index.
             if not self.overrides(event.kind, event.object_id):
                 self.set(event.kind, event.object_id, event.old)
 
@@ -55,7 +60,8 @@ class ThreadPools:
     """Threads of which each owner uses one at a time. Work without an owner has its own threads and does not wait."""
 
     def __init__(self) -> None:
-        self._pool, self._reserved = ThreadPoolExecutor(_THREADS, "store"), ThreadPoolExecutor(_THREADS, "store")
+        self._pool = ThreadPoolExecutor(_THREADS, "store")
+        self._reserved = ThreadPoolExecutor(_THREADS, "store")
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self, owner: str, function: Callable[[], R]) -> R:

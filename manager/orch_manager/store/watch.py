@@ -66,7 +66,7 @@ class Watch(AsyncIterator[Event | Resync]):
         self._feed.watches.discard(self)
 
     async def __anext__(self) -> Event | Resync:
-        if self._queue and not len(self._queue) % EVENTS_PER_TURN:
+        if self._queue and len(self._queue) % EVENTS_PER_TURN == 0:
             await asyncio.sleep(0)
         while not self._queue:
             if self._closed:
@@ -91,7 +91,9 @@ class Watch(AsyncIterator[Event | Resync]):
     def offer(self, events: Sequence[Event]) -> None:
         """Queues the events of one log entry that match this watch. Called by the feed."""
         matching = [event for event in events if event.kind in self._kinds]
-        if not (matching := list(filter(self._predicate, matching))):
+        if self._predicate is not None:
+            matching = list(filter(self._predicate, matching))
+        if not matching:
             return
         # A watcher that has not resynchronised yet will see these events in its next read.
         is_behind = len(self._queue) == 1 and isinstance(self._queue[0], Resync)

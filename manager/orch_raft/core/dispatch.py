@@ -59,8 +59,10 @@ def _handle_term(state: MemberState, message: Message) -> bool:
         _reply_to_stale(state, message)
         return False
     kind = message.kind
+    # A member that was cut off or removed must not depose a working leader (thesis, section 4.2.3).
     if kind in _VOTE_REQUESTS and election.holds_lease(state) and not message.transfer:
         return False
+    # These carry the term of a proposed election, which nobody has entered yet.
     is_pre_vote = kind is MessageKind.PRE_VOTE or (kind is MessageKind.PRE_VOTE_RESPONSE and not message.reject)
     if not is_pre_vote:
         become_follower(state, message.term, message.sender if kind in _FROM_LEADER else NO_MEMBER)

@@ -19,6 +19,7 @@ class RaftLog:
         self._entries: list[Entry] = []
         #: Cumulative data size in bytes for each element of `_entries`, from an arbitrary origin.
         self._ends: list[int] = []
+        #: The base is the entry just before the first one in memory.
         self._base_index = recovered.snapshot.index
         self._base_term = recovered.snapshot.term
         self._base_end = 0
@@ -107,8 +108,10 @@ class RaftLog:
             return ()
         end = bisect_right(self._ends, self.end_bytes(first_index - 1) + max_bytes, position)
         end = max(end, position + 1)
-        if self._slice_cache[0] == first_index and self._slice_cache[1] == end + self._base_index:
-            return self._slice_cache[2]
+        # Followers that need the same entries get the same object, which the transport encodes only once.
+        cached_first, cached_last, cached_entries = self._slice_cache
+        if cached_first == first_index and cached_last == end + self._base_index:
+            return cached_entries
         entries = self._entries[position:end]
         self._slice_cache = (first_index, end + self._base_index, entries)
         return entries

@@ -4,6 +4,7 @@ import random
 from collections.abc import Sequence
 
 from orch_consensus.engine import MembershipChange, Role
+from orch_consensus.entries import Entry
 from orch_consensus.membership import Membership, SnapshotMeta
 from orch_raft.core import election, reads, reconfiguration, replication, transfer
 from orch_raft.core.config import CoreConfig
@@ -63,7 +64,7 @@ class RaftNode:
             # A torn write cannot cause this, because the hard state precedes the entries in every batch.
             raise ValueError(f"the log has entries of term {state.log.last_term}, but the stored term is {state.term}")
         if recovered.hard_state.term < state.term:
-            state.vote = NO_MEMBER
+            state.vote = NO_MEMBER  # the stored vote belongs to an earlier term
         reconfiguration.refresh(state)
         state.reset_election_timer()
         self._prev_hard_state = recovered.hard_state
@@ -191,18 +192,20 @@ class RaftNode:
         if self._hard_state_changed():
             hard_state = self._prev_hard_state = HardState(state.term, state.vote, log.commit)
         entries = log.take_unwritten()
+        has_new_term_or_vote = (state.term, state.vote) != (previous.term, previous.vote)
+        must_sync = bool(entries) or outbox.snapshot is not None or has_new_term_or_vote
+        committed: Sequence[Entry] = ()
+        # Entries after a snapshot must wait until the state machine has been restored from it.
+        if log.has_committed and not state.installing:
+            committed = log.take_committed(state.config.max_apply_bytes)
         ready = Ready(
             hard_state=hard_state,
             snapshot=outbox.snapshot,
             entries=entries,
-            must_sync=bool(entries)
-            or outbox.snapshot is not None
-            or (state.term, state.vote) != (previous.term, previous.vote),
+            must_sync=must_sync,
             messages=outbox.messages,
             messages_after_sync=outbox.after_sync,
-            committed=log.take_committed(state.config.max_apply_bytes)
-            if log.has_committed and not state.installing
-            else (),
+            committed=committed,
             reads=outbox.reads,
             refused_reads=outbox.refused_reads,
             role=state.role,

@@ -36,6 +36,7 @@ def propose(state: MemberState, data: Sequence[bytes]) -> Proposed | Refused:
         return Refused(RefusalReason.TRANSFERRING)
     log, term = state.log, state.term
     uncommitted_bytes = log.uncommitted_bytes
+    # With nothing uncommitted, any batch is accepted. Otherwise one above the limit would never be.
     if uncommitted_bytes and uncommitted_bytes + sum(map(len, data)) > state.config.max_uncommitted_bytes:
         return Refused(RefusalReason.TOO_MUCH_UNCOMMITTED)
     first_index = log.last_index + 1

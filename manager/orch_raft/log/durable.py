@@ -186,6 +186,7 @@ class DurableLog:
             self._failed = DurabilityLost(f"write to the log in {self._directory}", error)
             raise self._failed from error
         if batch.received is not None:
+            # The snapshot supersedes all earlier entries, so they must not keep their segments from being released.
             for info in self._segments:
                 info.last_index = 0
             self._segments[-1].last_index = batch.received.index

@@ -97,7 +97,7 @@ class FrameCodec:
             return _no_header(segment, written_end, offset)
         end = _end_offset(offset, body_bytes)
         rest = segment[offset + HEADER_BYTES : end]
-        if crc32(rest) != _HEADER.unpack_from(segment, offset)[2] or len(rest) != end - offset - HEADER_BYTES:
+        if crc32(rest) != _rest_checksum(segment, offset) or len(rest) != end - offset - HEADER_BYTES:
             if _was_torn(segment, offset, end):
                 return NoFrame(Fault.TORN, "is incomplete")
             return NoFrame(Fault.CORRUPT, "does not match its checksum")
@@ -111,9 +111,10 @@ class FrameCodec:
         """Returns the offset of the next frame with valid checksums, if any."""
         at = segment.find(_MAGIC, offset + 1)
         while at >= 0:
-            if at % ALIGNMENT_BYTES == 0 and (body_bytes := self._body_length(segment, at)) is not None:
+            body_bytes = self._body_length(segment, at) if at % ALIGNMENT_BYTES == 0 else None
+            if body_bytes is not None:
                 rest = segment[at + HEADER_BYTES : _end_offset(at, body_bytes)]
-                if crc32(rest) == _HEADER.unpack_from(segment, at)[2]:
+                if crc32(rest) == _rest_checksum(segment, at):
                     return at
             at = segment.find(_MAGIC, at + 1)
         return None
@@ -138,6 +139,11 @@ def sealed_bytes(plain_bytes: int) -> int:
     """Returns the frame size for a batch of `plain_bytes`."""
     tag_bytes = 16
     return _end_offset(0, _NONCE_BYTES + plain_bytes + tag_bytes)
+
+
+def _rest_checksum(segment: bytes, offset: int) -> int:
+    _, _, rest_checksum, _ = _HEADER.unpack_from(segment, offset)
+    return int(rest_checksum)
 
 
 def _end_offset(offset: int, body_bytes: int) -> int:

@@ -110,9 +110,11 @@ def read_segment(files: Files, path: Path, keyring: Keyring) -> SegmentContents:
         offset = found.end_offset
     if found.fault is Fault.CORRUPT:
         raise LogCorrupt(path, offset, f"the record {found.reason}")
-    if found.fault is Fault.TORN and (later := codec.find_valid_after(raw, offset)) is not None:
-        raise LogCorrupt(path, offset, f"the record {found.reason}, but a valid one follows at byte {later}")
     torn = found.fault is Fault.TORN
+    # Each frame is synced before the next is written, so only the last one can be torn.
+    later = codec.find_valid_after(raw, offset) if torn else None
+    if later is not None:
+        raise LogCorrupt(path, offset, f"the record {found.reason}, but a valid one follows at byte {later}")
     return SegmentContents(
         path, header.number, header.key_id, header.first_sequence, tuple(batches), offset, len(raw), torn, codec
     )

@@ -129,7 +129,8 @@ class _ChunkReader(io.RawIOBase):
         if len(head) < _CHUNK.size:
             raise SnapshotCorrupt(self._path, self._offset, "the file ends before its last chunk")
         length, checksum = _CHUNK.unpack(head)
-        last, size = bool(length & _LAST), length & ~_LAST
+        last = bool(length & _LAST)
+        size = length & ~_LAST
         sealed = b"" if size > _MAX_CHUNK_BYTES else self._files.read(self._path, self._offset + _CHUNK.size, size)
         if len(sealed) != size or crc32(sealed, length) != checksum:
             raise SnapshotCorrupt(self._path, self._offset, f"chunk {self._number} does not match its checksum")

@@ -85,7 +85,8 @@ class GrpcTransport:
         self._members = dict(members)
         for raft_id, peer in list(self._peers.items()):
             member = members.get(raft_id)
-            if member is None and members and raft_id not in self._removal_timers:
+            is_removed = member is None and bool(members)  # a joiner knows no members yet
+            if is_removed and raft_id not in self._removal_timers:
                 self._removal_timers[raft_id] = loop.call_later(_REMOVAL_GRACE_S, self._disconnect, raft_id)
             elif member is not None and member.address and self._address_of(raft_id) != peer.address:
                 self._disconnect(raft_id)
@@ -136,8 +137,11 @@ class GrpcTransport:
         await asyncio.gather(*(peer.close() for peer in peers.values()), *self._closing)
 
     def _address_of(self, raft_id: int) -> str:
-        advertised, member = self._advertised_addresses.get(raft_id, ""), self._members.get(raft_id)
-        if member is not None and member.address and (not advertised or advertised.startswith(("0.0.0.0:", "[::]:"))):
+        advertised = self._advertised_addresses.get(raft_id, "")
+        member = self._members.get(raft_id)
+        # A wildcard address says where a member listens, not how to reach it.
+        is_usable = bool(advertised) and not advertised.startswith(("0.0.0.0:", "[::]:"))
+        if not is_usable and member is not None and member.address:
             return member.address
         return advertised
 
@@ -213,7 +217,8 @@ async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGener
     opened = open_snapshot()
     meta, stream = await asyncio.to_thread(opened.__enter__)
     try:
-        offset, first = 0, True
+        offset = 0
+        first = True
         while True:
             data = await asyncio.to_thread(_read, stream)
             last = len(data) < defaults.RAFT_CHUNK_BYTES
@@ -232,7 +237,8 @@ async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGener
 
 def _read(stream: BinaryIO) -> bytes:
     """Reads a full chunk. Only the last chunk is shorter."""
-    chunks, missing = [], defaults.RAFT_CHUNK_BYTES
+    chunks = []
+    missing = defaults.RAFT_CHUNK_BYTES
     while missing and (chunk := stream.read(missing)):
         chunks.append(chunk)
         missing -= len(chunk)

@@ -96,7 +96,7 @@ class Peer:
             return True
         size_bytes = _size_bytes(message)
         full = len(queue) >= defaults.RAFT_QUEUE_MESSAGES or self._queue_bytes + size_bytes > defaults.RAFT_QUEUE_BYTES
-        if full and queue:
+        if full and queue:  # an empty queue takes a message of any size
             return False
         queue.append(message)
         self._queue_bytes += size_bytes
@@ -124,7 +124,7 @@ class Peer:
                 # An unreachable peer is reported once, not at every retry.
                 log = _log.info if self._backoff_s == _BACKOFF_FIRST_S else _log.debug
                 log("raft.stream_ended", member=f"{self.raft_id:x}", address=self.address, reason=reason)
-                if code is grpc.StatusCode.NOT_FOUND:
+                if code is grpc.StatusCode.NOT_FOUND:  # how `RaftService` answers a removed member
                     self._removed(self.raft_id)
             self._drop()
             await self._drop_channel()
