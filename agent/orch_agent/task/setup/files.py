@@ -100,7 +100,7 @@ def resolv_conf(task: objects.Task, host_text: str) -> str:
 
 def _host_options(text: str) -> list[str]:
     """Returns the options of a resolv.conf(5). Unlike other settings, they add up."""
-    options = []
+    options: list[str] = []
     for line in text.splitlines():
         words = re.split("[#;]", line)[0].split()
         if words and words[0] == "options":
