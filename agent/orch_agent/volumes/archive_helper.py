@@ -22,12 +22,7 @@ from orch_images import files
 from orch_images.errors import ImageError
 from orch_kernel import KernelError, private_root, process
 from orch_proto import defaults
-from orch_support.helper_protocol import (
-    AgentChannel,
-    HelperError,
-    Message,
-    serve,
-)
+from orch_support.helper_protocol import AgentChannel, HelperError, Message, serve
 
 _Phase = Literal["PHASE_COPYING", "PHASE_VERIFYING"]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -83,14 +78,6 @@ class _Meter:
             self._agent.send(Progress(self._phase, self.done_bytes))
 
 
-def _reason_and_advice(error: ImageError) -> tuple[str, str]:
-    """Returns the parts of an error. The tar reader gives them only as one text."""
-    if error.advice or "; " not in error.reason:
-        return error.reason, error.advice
-    reason, _, advice = error.reason.rpartition("; ")
-    return reason, advice
-
-
 def _pack(request: Pack, agent: AgentChannel) -> Report:
     agent.send(Report(size_bytes=reading.measure(request.directory)))
     if agent.receive(Proceed) is None:
@@ -131,7 +118,7 @@ def _work(request: Pack | Unpack, agent: AgentChannel) -> Report:
     except unpacking.NoSpace as error:
         raise HelperError("RESOURCE_EXHAUSTED", error.reason, error.advice) from error
     except ImageError as error:
-        raise HelperError("INVALID_ARGUMENT", *_reason_and_advice(error)) from error
+        raise HelperError("INVALID_ARGUMENT", error.reason, error.advice) from error
     except VolumeError as error:
         raise HelperError("FAILED_PRECONDITION", error.reason, error.advice) from error
     except (KernelError, OSError) as error:

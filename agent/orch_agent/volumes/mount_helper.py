@@ -15,13 +15,7 @@ from orch_agent.charging import charge_to
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_kernel import KernelError, mounts
 from orch_kernel.user_namespace import in_user_namespace
-from orch_support.helper_protocol import (
-    AgentChannel,
-    Done,
-    HelperError,
-    Message,
-    serve,
-)
+from orch_support.helper_protocol import AgentChannel, Done, HelperError, Message, serve
 from orch_support.state_files import sync_directory
 
 #: The mount(2) flags, with the options that set and clear them. "bind", "move" and "remount" are deliberately omitted.
@@ -134,10 +128,9 @@ def _resolve(host: str) -> str:
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise OSError(f"the server name {host!r} does not resolve on this node") from error
-    addresses = [address for *_, address in found]
-    ipv4_addresses = [address for family, *_, address in found if family == socket.AF_INET]
-    address, *_ = (ipv4_addresses or addresses)[0]
-    return str(address)
+    ipv4 = [entry for entry in found if entry[0] == socket.AF_INET]
+    *_, socket_address = (ipv4 or found)[0]
+    return str(socket_address[0])
 
 
 def _mount_image(point: str, layers: Sequence[str]) -> None:
@@ -215,7 +208,7 @@ def _work(request: MountRequest, _agent: AgentChannel) -> Done:
                 mounts.unmount(point)
     except KernelError as error:
         hint = _HINTS.get(error.number, "check that the device or server is available on this node")
-        raise HelperError("FAILED_PRECONDITION", f"{os.strerror(error.number)}; {hint}") from error
+        raise HelperError("FAILED_PRECONDITION", os.strerror(error.number), hint) from error
     except (OSError, ValueError) as error:
         raise HelperError("FAILED_PRECONDITION", str(error)) from error
     return Done()

@@ -154,9 +154,9 @@ async def _run_helper(point: Path, operation: mount_helper.Operation, timeout_s:
         ):
             await helper.wait_until_done()
     except TimeoutError:
-        raise VolumeError(f"timed out after {timeout_s:g} s; check that this node can reach the server") from None
+        raise VolumeError(f"timed out after {timeout_s:g} s", "check that this node can reach the server") from None
     except RelayFailed as error:
         if isinstance(error, HelperDied) and error.was_killed:
             advice = "set volume.nocopy to skip the image's files, or raise the quota"
-            raise VolumeError(f"out of memory; {advice}") from error
-        raise VolumeError(str(error)) from error
+            raise VolumeError("out of memory", advice) from error
+        raise VolumeError(error.reason, error.advice) from error

@@ -79,7 +79,7 @@ def _opened(file: TreeFile) -> Iterator[_Found]:
     except FileNotFoundError:
         return
     try:
-        # The helper has no /proc, so it has looked the name up again. That may have been given to another file.
+        # The helper has no /proc, so it has looked up the name again, and may have found another file.
         file.status = os.fstat(descriptor)
         extents = _extents(descriptor, file.status) if is_regular else ()
         yield _Found(file, file.entry(xattrs=_xattrs(descriptor), extents=extents), descriptor)

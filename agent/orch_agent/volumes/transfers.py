@@ -135,7 +135,7 @@ class VolumeTransfers:
         async def require_intact() -> None:
             if await asyncio.to_thread(_identity, volume) != identity:
                 raise VolumeError("the volume was removed or replaced while it was read", "try again")
-            # A move would lose what a task writes from now on. An export may run beside tasks.
+            # A move would lose what a task writes from now on. An export may run while tasks do.
             users = self._users(call.name) if call.exact else ()
             if users:
                 raise VolumeInUse(f"{', '.join(users)} has not stopped", "try again")

@@ -32,7 +32,7 @@ def split_path(path: str, *, depth_max: int) -> tuple[str, ...]:
     parts = tuple(part for part in os.path.normpath(f"/{path}").split("/") if part)
     if len(parts) > depth_max:
         raise ArchiveRefused(
-            f"the archive's path {path[:200]!r} is deeper than {depth_max} directories; reduce its depth"
+            f"the archive's path {path[:200]!r} is deeper than {depth_max} directories", "reduce its depth"
         )
     return parts
 
@@ -189,4 +189,4 @@ def _check_name(parts: tuple[str, ...], index: int) -> None:
 def _refused(parts: tuple[str, ...], index: int, reason: str) -> ArchiveRefused:
     path = "/".join(parts)[:200]
     where = "/".join(parts[: index + 1])[:200]
-    return ArchiveRefused(f"cannot create the archive's entry {path!r}: {where!r} {reason}; create the archive again")
+    return ArchiveRefused(f"cannot create the archive's entry {path!r}: {where!r} {reason}", "create the archive again")

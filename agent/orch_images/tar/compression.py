@@ -88,7 +88,8 @@ class _Guarded:
         if self._output_bytes > EXPANSION_ALLOWANCE_BYTES + EXPANSION_RATIO * self._compressed.read_bytes:
             raise LimitExceeded(
                 f"the archive's {self._kind} data expands to more than {EXPANSION_RATIO} times its size, like a "
-                "compression bomb; remove large empty files from it, or load it uncompressed"
+                "compression bomb",
+                "remove large empty files from it, or load it uncompressed",
             )
         return data
 
@@ -103,7 +104,9 @@ class _Guarded:
             raise self._refusal(error) from error  # bz2 reports bad data as an OSError without an errno
 
     def _refusal(self, error: BaseException) -> ArchiveRefused:
-        return ArchiveRefused(f"the archive's {self._kind} data is damaged ({error}); copy or create the archive again")
+        return ArchiveRefused(
+            f"the archive's {self._kind} data is damaged ({error})", "copy or create the archive again"
+        )
 
 
 class _Prefixed(io.RawIOBase):

@@ -223,7 +223,8 @@ class TarStream:
         if self._bytes > self._limits.unpacked_bytes:
             raise LimitExceeded(
                 f"the archive unpacks to more than {self._limits.unpacked_bytes} bytes, which this node does "
-                "not accept; unless it is a compression bomb, split it into smaller layers or images"
+                "not accept",
+                "unless it is a compression bomb, split it into smaller layers or images",
             )
 
     def _exactly(self, size: int) -> bytes:
@@ -262,7 +263,7 @@ class TarStream:
         self._entries += 1
         if self._entries > self._limits.entries:
             limit = self._limits.entries
-            raise LimitExceeded(f"the archive has more than {limit} entries; split it into smaller layers")
+            raise LimitExceeded(f"the archive has more than {limit} entries", "split it into smaller layers")
         return block
 
     def _drain(self) -> None:
@@ -284,8 +285,8 @@ class TarStream:
         size = _number(header[_SIZE], "size")
         if size > self._limits.extended_header_bytes:
             raise LimitExceeded(
-                f"an extended header of the archive has {size} bytes, more than {self._limits.extended_header_bytes}; "
-                "create the archive with shorter names or attributes"
+                f"an extended header of the archive has {size} bytes, more than {self._limits.extended_header_bytes}",
+                "create the archive with shorter names or attributes",
             )
         body = self._exactly(size + -size % BLOCK_BYTES)
         if len(body) < size:
@@ -317,7 +318,9 @@ class TarStream:
     def _map_block(self) -> bytes:
         self._map_bytes += BLOCK_BYTES
         if self._map_bytes > self._limits.extended_header_bytes:
-            raise LimitExceeded("a sparse file in the archive has too many holes; create the archive without --sparse")
+            raise LimitExceeded(
+                "a sparse file in the archive has too many holes", "create the archive without --sparse"
+            )
         block = self._exactly(BLOCK_BYTES)
         if len(block) < BLOCK_BYTES:
             raise _malformed("it is truncated in a sparse file map")
@@ -329,7 +332,7 @@ class TarStream:
         flag = header[_TYPE_FLAG]
         if flag not in _KINDS:
             raise ArchiveRefused(
-                f"the archive has an entry of the unknown type {flag!r}; create it with tar --format=posix"
+                f"the archive has an entry of the unknown type {flag!r}", "create it with tar --format=posix"
             )
         raw_name = pax.get("GNU.sparse.name") or pax.get("path") or long_name or _ustar_name(header)
         raw_target = pax.get("linkpath") or long_target or _text(header[_LINK_TARGET])
@@ -375,7 +378,7 @@ def is_header(block: bytes) -> bool:
 
 
 def _malformed(reason: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the tar archive is malformed: {reason}; copy or create it again")
+    return ArchiveRefused(f"the tar archive is malformed: {reason}", "copy or create it again")
 
 
 def _decode(raw: bytes) -> str:

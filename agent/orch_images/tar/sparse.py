@@ -65,4 +65,4 @@ def _decimal(field: bytes) -> int:
 
 
 def _invalid(reason: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the map of a sparse file in the archive is invalid: {reason}; create the archive again")
+    return ArchiveRefused(f"the map of a sparse file in the archive is invalid: {reason}", "create the archive again")
