@@ -199,11 +199,11 @@ def _has_parts(details: str) -> bool:
 
 
 def is_from_orch(error: grpc.aio.AioRpcError) -> bool:
-    """Returns whether an orch server sent a status. gRPC itself uses the same codes, as for a broken connection."""
+    """Returns whether an orch server sent a status. gRPC itself uses the same codes for its own failures."""
     trailers: Any = error.trailing_metadata() or ()
     if any(key == ORCH_ERROR_KEY for key, _ in trailers):
         return True
-    return _has_parts(error.details() or "")  # a server of 0.1.0 sends no trailer, so only its encoding tells
+    return _has_parts(error.details() or "")  # a server of 0.1.0 sends no trailer, but encodes the parts
 
 
 def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError:

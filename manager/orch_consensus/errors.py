@@ -8,6 +8,10 @@
 
 from pathlib import Path
 
+_RESTORE_OR_REJOIN = (
+    "nothing was changed. Check the disk, then restore this manager from a backup, or remove it and rejoin the cluster"
+)
+
 
 class ConsensusError(Exception):
     """The base class of this package's errors."""
@@ -174,11 +178,7 @@ class LogCorrupt(StorageError):
         self.file = file
         #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
-        super().__init__(
-            f"the log is corrupt: {file} at byte {offset_bytes}: {reason}",
-            "nothing was changed. Check the disk, "
-            "then restore this manager from a backup, or remove it and rejoin the cluster",
-        )
+        super().__init__(f"the log is corrupt: {file} at byte {offset_bytes}: {reason}", _RESTORE_OR_REJOIN)
 
 
 class SnapshotCorrupt(StorageError):
@@ -189,11 +189,7 @@ class SnapshotCorrupt(StorageError):
         self.file = file
         #: Position of the corruption in the file.
         self.offset_bytes = offset_bytes
-        super().__init__(
-            f"the snapshot is corrupt: {file} at byte {offset_bytes}: {reason}",
-            "nothing was changed. Check the "
-            "disk, then restore this manager from a backup, or remove it and rejoin the cluster",
-        )
+        super().__init__(f"the snapshot is corrupt: {file} at byte {offset_bytes}: {reason}", _RESTORE_OR_REJOIN)
 
 
 class UnknownFormat(StorageError):
@@ -210,11 +206,7 @@ class MemberFileCorrupt(StorageError):
     """The file that identifies the member cannot be read."""
 
     def __init__(self, file: Path) -> None:
-        super().__init__(
-            f"cannot identify this member: {file} does not match its checksum",
-            "nothing was changed. Check the "
-            "disk, then restore this manager from a backup, or remove it and rejoin the cluster",
-        )
+        super().__init__(f"cannot identify this member: {file} does not match its checksum", _RESTORE_OR_REJOIN)
 
 
 class FatalError(ConsensusError):

@@ -169,7 +169,7 @@ class Coordinator:
         self.problem = None
         leader = view.leader
         is_own = leader is not None and leader.raft_id == self._connection.member.raft_id
-        # etcd was restored from a backup. Agents reject its older term, so an election must replace even a live leader.
+        # Agents reject the older term of a restored etcd, so an election must then replace even a live leader.
         is_rewound = view.term < self._connection.member.term
         holds_lease = leader is not None and leader.lease_id == self.lease.id
         if holds_lease and not self._is_voter():
@@ -330,7 +330,7 @@ class Coordinator:
             self._applied.clear()
             await self._applied.wait()
             limit_bytes = options.snapshot_every_bytes
-            if quota_share := self._connection.monitor.quota_bytes // _QUOTA_SHARE:  # 0 if etcd does not tell
+            if quota_share := self._connection.monitor.quota_bytes // _QUOTA_SHARE:  # 0 if the quota is unknown
                 limit_bytes = min(limit_bytes, quota_share)
             is_due = applied.bytes_since_snapshot >= limit_bytes
             if is_due or applied.index - self._snapshot_index >= options.snapshot_every_entries:

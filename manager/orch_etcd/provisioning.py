@@ -108,7 +108,7 @@ async def create_state(
                 *state.switch_to(manifest),
             ],
         )
-        # The result of the transaction does not tell: a repeated attempt fails if the first has succeeded.
+        # The result of the transaction proves nothing: a repeated attempt fails if the first has succeeded.
         if [item.value for item in (await state.client.get(keys.state)).kvs] != [description]:
             await state.discard_parts(manifest)
             raise DatastoreError(f"another cluster has just taken the prefix {keys.prefix} in etcd", _OTHER_PREFIX)

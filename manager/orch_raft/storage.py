@@ -220,7 +220,7 @@ def bootstrap_cluster(
             MemberFile(member.raft_id, MemberPhase.BOOTSTRAPPING).write(files, directory / _MEMBER)
             keyring = create_key_file(files, directory / _KEY, unlock_key)
             if index > BOOTSTRAP_INDEX:
-                # Recovery takes such a snapshot without any segment for a lost log.
+                # Without a segment after such a snapshot, recovery would assume that the log was lost.
                 log = DurableLog(files, directory / _LOG, keyring, options)
                 log.append((), HardState(term, 0, index))
                 log.close()

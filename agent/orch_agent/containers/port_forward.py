@@ -43,7 +43,7 @@ async def forward_connection(connect: Connector, port: int, client: ClientStream
                 listening.result()
         finally:
             if not input_ended.is_set():
-                reset_on_close(connection)  # The task must not take interrupted input for complete.
+                reset_on_close(connection)  # The task must not mistake an interruption for the end of its input.
             listening.cancel()
             copying.cancel()
             await asyncio.gather(listening, copying, return_exceptions=True)

@@ -70,7 +70,7 @@ def _is_own(process: Path, own_root: os.stat_result) -> bool:
 
 
 def _is_draining(pid: int) -> bool:
-    """A draining proxy is the leader of its own session."""
+    """Returns whether a process leads its own session, as a draining proxy does."""
     return os.getsid(pid) == pid
 
 

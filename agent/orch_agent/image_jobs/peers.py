@@ -87,7 +87,7 @@ class ImagePeers:
             raise FetchFailed(f"{what}: it took more than {FETCH_TIMEOUT_S:g} s; try again") from None
         except grpc.aio.AioRpcError as error:
             refusal = from_status(error.code(), error.details() or "")
-            # The manager also says what failed, which need not be said twice. An error of gRPC has only that part.
+            # The manager's `what` would repeat ours. An error from gRPC itself has no other part.
             explained = ExplainedError(what, refusal.why or refusal.what, refusal.advice)
             raise FetchFailed(str(explained).replace("\n", ": ")) from error
         except (RelayFailed, DiskFull, OSError) as error:

@@ -20,10 +20,7 @@ from orch_images.files import require_space
 from orch_kernel.interpreter import python_module
 from orch_model.events import StoreEventSink
 from orch_proto import defaults
-from orch_support.helper_protocol import (
-    MESSAGE_BYTES_MAX,
-    encode,
-)
+from orch_support.helper_protocol import MESSAGE_BYTES_MAX, encode
 from orch_support.waiting import exits_within
 
 #: How long an idle fork server stays alive. It uses about 20 MiB.
@@ -50,7 +47,7 @@ class ImageWorker(HelperChannel):
                 continue
             yield message
             if isinstance(message, JobResult):
-                await self.reader.read(1)  # Wait for its exit: a worker takes a closed socket for a cancellation.
+                await self.reader.read(1)  # Wait for its exit: a worker treats a closed socket as a cancellation.
                 return
 
 

@@ -51,14 +51,7 @@ from orch_kernel.private_root import outside
 from orch_model.builds import session as protocol
 from orch_model.builds.session import BuildSession, SessionBroken
 from orch_proto import defaults
-from orch_support.helper_protocol import (
-    ERROR_CHARACTERS_MAX,
-    AgentChannel,
-    FailureKind,
-    HelperError,
-    decode,
-    serve,
-)
+from orch_support.helper_protocol import ERROR_CHARACTERS_MAX, AgentChannel, FailureKind, HelperError, decode, serve
 
 #: New builds are rejected while this many jobs are running.
 MAX_JOBS = defaults.IMAGE_JOBS

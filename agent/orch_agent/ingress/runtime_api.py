@@ -74,7 +74,7 @@ class RuntimeApi:
     async def do(self, command: str, success: str = "") -> None:
         """Runs a command whose answer is empty or contains `success`. Raises `CommandRefused` otherwise."""
         answer = await self.ask(command)
-        # HAProxy has no status codes, so only the text of its answer tells.
+        # HAProxy has no status codes, so only the text of its answer shows success.
         is_accepted = success in answer if success else not answer
         if not is_accepted:
             first_line = command.partition("\n")[0]  # a key may follow

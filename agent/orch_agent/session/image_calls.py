@@ -43,7 +43,7 @@ def image_summary(image: ImageInfo, node: NodeFacts, unique_bytes: int = 0) -> c
 
 
 class ImageCalls:
-    """All methods except `transfers` block on the disk."""
+    """Lists, tags and removes images for clients. All methods except `transfers` block on the disk."""
 
     def __init__(
         self, *, node: Callable[[], NodeFacts], store: ImageStore, in_use: InUse, pulls: ImagePulls, peers: ImagePeers

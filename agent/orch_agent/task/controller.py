@@ -234,7 +234,7 @@ class TaskController:
     async def _create_container(self) -> bool:
         """Starts a task that has no container. Returns False if it was stopped first."""
         if self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id:
-            return await self._repeat_start()
+            return await self._repeat_start()  # The previous agent died before the container could run.
         # After a reboot the record is gone, and only the leader knows that the task has started.
         furthest_state = max(self.status.state, self.task.status.state)
         if furthest_state >= types.TASK_STATE_STARTING:
@@ -251,7 +251,7 @@ class TaskController:
         return True
 
     async def _repeat_start(self) -> bool:
-        """The previous agent died before the runtime recorded the container, so that has never run."""
+        """Repeats a start that never reached the runtime's records. Returns False if the task was stopped first."""
         await wait_until(lambda: self._should_stop() or self._pod.may_start, self._pod.changed)
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")

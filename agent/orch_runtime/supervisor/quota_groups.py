@@ -1,7 +1,9 @@
 """The cgroups that hold all containers of a quota. See decision 45.
 
-A group is named by its path below the runtime's cgroup parent, such as `q-shop/q-shop-eu`. It is created on first use
-and stays for as long as its quota does: the pages of a tmpfs outlive their writers and remain charged to it.
+A group is named by its path below the runtime's cgroup parent, such as `q-shop`. It is created on first use and stays
+for as long as its quota does: the pages of a tmpfs outlive their writers and remain charged to it.
+
+The quotas of teams do not nest. Those of 0.1.0 did, so its containers may still run in a group like `q-shop/q-shop-eu`.
 """
 
 from __future__ import annotations
@@ -101,7 +103,7 @@ class QuotaGroups:
     def _limit(self, group: str) -> None:
         if self._limits is None:
             return
-        # A group's path changes when an enclosing quota is added or removed. Its older containers stay limited.
+        # Only the last part of the path counts, so that containers in a nested group of 0.1.0 stay limited.
         name = os.path.basename(group)
         limits = [limit for path, limit in self._limits.items() if os.path.basename(path) == name]
         memory_bytes = min(limits[0], _MEMORY_BYTES_MAX) if limits else -1

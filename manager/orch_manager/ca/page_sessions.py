@@ -168,7 +168,7 @@ def _add_session(cluster: Cluster, new: PageSession, now_ms: int) -> None:
     """Adds a session, and drops those that have expired or exceed its user's limit. Unused codes count apart."""
     kind = new.user, bool(new.token_digest)
     others = [each.code_digest for each in cluster.page_sessions if (each.user, bool(each.token_digest)) == kind]
-    kept = defaults.PAGE_USER_SESSIONS - 1  # beside the new one
+    kept = defaults.PAGE_USER_SESSIONS - 1  # leaves room for the new one
     excess = others[:-kept]
     retain_sessions(cluster, lambda each: each.ends_at_unix_ms > now_ms and each.code_digest not in excess)
     cluster.page_sessions.append(new)

@@ -94,7 +94,7 @@ class Broadcaster:
                 self._is_wanted.clear()
                 self._is_urgent.clear()
                 concerned = await prepare()
-                node_ids = concerned | self._node_ids  # read only now, because `prepare` may request more
+                node_ids = concerned | self._node_ids  # includes the requests that came during `prepare`
                 self._node_ids = set()
                 if not node_ids:
                     continue

@@ -56,7 +56,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
 
 
 def _set_notice(transaction: Transaction, node: Node, reported: str, key_notice: str) -> None:
-    """Says what the leader has ignored of a node's description, and audits that once."""
+    """Notes which part of a node's description the leader has ignored, and audits that once."""
     notice = key_notice or rename_notice(node, reported)
     if notice and notice != node.status.message:
         if key_notice:

@@ -185,7 +185,7 @@ class Topic:
 
     def _frames(self, entries: Iterable[bytes], *, after: int | None) -> list[bytes]:
         frames = []
-        parts = list(by_size(entries, len)) or [[]]  # even an empty topic must tell its version
+        parts = list(by_size(entries, len)) or [[]]  # even an empty topic must send its version
         for part in parts:
             head = EndpointBatch(topic=self.number, after=after, version=self.version)
             frames.append(_compress(b"".join([head.SerializeToString(), *part])))

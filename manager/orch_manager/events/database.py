@@ -237,7 +237,7 @@ class EventDatabase:
             if not self.is_failing:
                 _log.error("events.write_failed", path=self._path, reason=error)
             self.is_failing = True
-            self.coverage = EventCoverage.FromString(before)  # the deletions were rolled back, so their gaps are too
+            self.coverage = EventCoverage.FromString(before)  # the deletions were rolled back, so drop their gaps
             self._limit_backlog()
         else:
             self.is_failing = False

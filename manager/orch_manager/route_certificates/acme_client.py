@@ -168,7 +168,7 @@ def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> N
 
 
 def _explain_problem(problem: messages.Error, host: str, *, is_about_request: bool) -> str:
-    """Words a problem that the CA reports. The address that it has tried is only in its own text."""
+    """Explains a problem that the CA reports. Only the CA's text names the address that it has tried."""
     detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
     if ipv6 := re.search(r"(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}(?=\]|: )", detail):
         address = f"[{ipv6[0]}]:{defaults.HTTP_PORT} (the name's AAAA record)"

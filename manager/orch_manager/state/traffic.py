@@ -192,7 +192,7 @@ def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: lis
             traffic = route.versions[each.spec_version] if each.spec_version else route.total
             traffic.requests_per_second += each.requests / span_s
             traffic.errors_per_second += each.errors / span_s
-            if report is reports[-1]:  # this is a level, so only the latest counts
+            if report is reports[-1]:  # a gauge, so only its latest value counts
                 traffic.in_flight += each.in_flight
 
 

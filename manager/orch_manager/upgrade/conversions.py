@@ -61,7 +61,7 @@ def _note_who_paused(transaction: Transaction) -> None:
 
 
 def _note_reported_hostnames(transaction: Transaction) -> None:
-    """0.1.0 had the name that a node reports only in its message."""
+    """0.1.0 stored a node's reported host name only in the text of its status message."""
     for node in transaction.all(Node):
         if found := re.match(r"it reports the host name ([^;]+);", node.status.message):
             edited = transaction.edit(Node, node.id)
