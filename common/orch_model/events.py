@@ -52,9 +52,15 @@ _PLATITUDES: Final = ("ready to start", "started", "finished")
 
 def describe_event(event: ClusterEvent) -> str:
     """Returns the rest of a sentence that starts with `event.object_name`, such as "version 4 deployed by eve"."""
-    text = _PHRASES.get(event.action, event.action)
     if event.kind == types.OBJECT_KIND_SERVICE and event.action.startswith("run "):
         return " ".join(event.reason.split())  # it names the run and its outcome
+    text = _what_happened(event)
+    reason = added_reason(event)
+    return f"{text}: {reason}" if reason else text
+
+
+def _what_happened(event: ClusterEvent) -> str:
+    text = _PHRASES.get(event.action, event.action)
     if event.kind == types.OBJECT_KIND_STACK and event.action not in ("removed", "faulted", "fault cleared"):
         text = f"version {event.attributes.get('version')} {text}"
     node = event.attributes.get("node_name")
@@ -62,13 +68,16 @@ def describe_event(event: ClusterEvent) -> str:
         text += f" {'to' if event.action == 'assigned' else 'on'} {node}"
     if event.author:
         text += f" by {event.author}"
+    return text
+
+
+def added_reason(event: ClusterEvent) -> str:
+    """Returns an event's reason on one line, or "" if it only repeats what happened.
+
+    This compares wording, for display only. Stored events and the nodes of 0.1.0 give a task's message only as text.
+    """
     reason = " ".join(event.reason.split())
-    return text if _adds_nothing(reason, text) else f"{text}: {reason}"
-
-
-def _adds_nothing(reason: str, sentence: str) -> bool:
-    """Compares wording, because stored events and the nodes of 0.1.0 give a task's message only as text."""
-    return reason in sentence or reason in _PLATITUDES
+    return "" if reason in _PLATITUDES or reason in _what_happened(event) else reason
 
 
 def failure_text(task: Task) -> str:

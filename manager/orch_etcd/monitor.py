@@ -66,6 +66,11 @@ def _check_membership(report: DatastoreStatus, reports: Sequence[DatastoreStatus
     return report.endpoints[0]
 
 
+def _without_subject(reason: str) -> str:
+    """Shortens a reason, for display only: it is shown after the endpoint's address."""
+    return reason.removeprefix("etcd ")
+
+
 async def _measure(
     client: EtcdClient, endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | None
 ) -> DatastoreStatus:
@@ -79,7 +84,7 @@ async def _measure(
         cause = refusal_of(error)
         if cause is None:
             cause = await asyncio.to_thread(endpoint.explain, error)
-        failed = EndpointStatus(endpoint.url, cause.reason.removeprefix("etcd "), advice=cause.advice)
+        failed = EndpointStatus(endpoint.url, _without_subject(cause.reason), advice=cause.advice)
         return DatastoreStatus(keys.prefix, (failed,))
     own = EndpointStatus(endpoint.url, member_id=response.header.member_id, latency_s=time.monotonic() - started_s)
     if response.header.cluster_id != client.cluster_id:

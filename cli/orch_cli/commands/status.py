@@ -110,7 +110,9 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
 
 
 def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
-    return asdict(problem) | {"severity": _STATUSES[problem.severity]}
+    document = asdict(problem) | {"severity": _STATUSES[problem.severity]}
+    del document["suggests_rollback"]  # it is for the web page's button
+    return document
 
 
 def print_problems(problems: Sequence[orch.ClusterProblem], own_command: str = "") -> None:

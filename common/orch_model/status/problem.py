@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Literal
 
@@ -49,6 +49,8 @@ class ClusterProblem:
     stack: str = ""
     #: The ID of the task that `cause` and `output` are about, if any.
     task_id: str = ""
+    #: Whether `command` is a rollback.
+    suggests_rollback: bool = field(default=False, kw_only=True)
 
 
 def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterProblem], bool]) -> list[ClusterProblem]:

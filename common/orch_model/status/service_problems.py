@@ -174,6 +174,7 @@ class _Check:
             cause=finding.cause,
             advice=finding.advice,
             command=finding.command or f"orch explain {quote(self.name)}",
+            suggests_rollback=finding.suggests_rollback,
             output=self._snapshot.last_output(finding.task) if finding.task else "",
             since_unix_ms=finding.since_unix_ms,
             caused_by=finding.caused_by,
@@ -437,7 +438,8 @@ class _Check:
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))
         if cause.caused_by and _topic(cause) == "dependency":  # a chain may be too long to nest
-            return self._problem(replace(finding, command=cause.command, caused_by=cause.caused_by))
+            finding = replace(finding, command=cause.command, suggests_rollback=cause.suggests_rollback)
+            return self._problem(replace(finding, caused_by=cause.caused_by))
         return self._problem(replace(finding, command=f"orch explain {quote(cause.name)}", caused_by=cause.key))
 
 

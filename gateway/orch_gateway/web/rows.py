@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from orch_docker.documents import Json
 from orch_model.enums import enum_word
-from orch_model.events import describe_event, failure_text
+from orch_model.events import added_reason, describe_event, failure_text
 from orch_model.ingress.listing import service_routes
 from orch_model.job_runs import describe_cron, describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
@@ -317,6 +317,7 @@ def event_row(event: ClusterEvent) -> Json:
         name=event.object_name,
         action=event.action,
         text=describe_event(event),
+        reason=added_reason(event) if event.kind == types.OBJECT_KIND_TASK else "",  # repetitions are folded by it
         author=event.author,
         output=event.output,
         **{key: event.attributes.get(key) for key in ("stack", "service", "node")},

@@ -273,7 +273,7 @@ def _failure_of(service: Service) -> str:
 
 
 def _cause_in_message(status: types.UpdateStatus) -> str:
-    """Returns a message without the state that it starts with. The log, 0.1.0's included, has only this text."""
+    """Drops the state that a message starts with, for display only. The log, 0.1.0's included, has only this text."""
     return status.message.split(": ", 1)[-1]
 
 
@@ -341,7 +341,8 @@ def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: i
     if new.terms_url and old.host and not old.terms_url:
         yield _Fact(CHANGE, "terms accepted", new.terms_url)
     if new.error and (not old.error or new.failures > old.failures):
-        yield _Fact(FAILURE, "certificate failed", f"{failure_summary(new, now_ms).removeprefix('has ')}: {new.error}")
+        summary = failure_summary(new, now_ms).removeprefix("has ")  # for display only: the event has its own verb
+        yield _Fact(FAILURE, "certificate failed", f"{summary}: {new.error}")
     if (new.issuer, new.not_after_unix_ms) != (old.issuer, old.not_after_unix_ms) and not new.is_provisional:
         action = "certificate renewed" if new.source == old.source and not old.is_provisional else "certificate issued"
         level = SUCCESS if new.source == objects.CERTIFICATE_SOURCE_ACME else DETAIL

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_gateway.web.rows import RowTables, image_tag
+from orch_gateway.web.rows import RowTables, event_row, image_tag
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
@@ -157,3 +157,10 @@ def test_a_failure_is_worded_as_in_the_events() -> None:
     status = types.TaskStatus(state=types.TASK_STATE_FAILED, reason=types.FAILURE_REASON_EXIT_CODE)
     status.error, status.container.exit_code = "task: non-zero exit (2)", 2
     assert _opened(Snapshot(1, tasks={"t": Task(id="t", status=status)}))["tasks"]["t"]["reason"] == "exit code 2"
+
+
+@pytest.mark.parametrize(("reason", "expected"), [("exit\ncode 3", "exit code 3"), ("failed", None), ("", None)])
+def test_a_task_event_has_the_reason_that_its_text_shows(reason: str, expected: str | None) -> None:
+    row = event_row(ClusterEvent(kind=types.OBJECT_KIND_TASK, action="failed", reason=reason))
+    assert row.get("reason") == expected
+    assert row["text"] == (f"failed: {expected}" if expected else "failed")

@@ -25,8 +25,8 @@ function fold(events) {
   const runs = [];
   const latest = new Map();
   for (const event of events) {
-    const { kind, service, name, action, text } = event;
-    const key = kind === "task" ? `${service} ${action} ${text.split(": ").slice(1)}` : `${kind} ${name} ${text}`;
+    const { kind, service, name, action, text, reason } = event;
+    const key = kind === "task" ? `${service} ${action} ${reason}` : `${kind} ${name} ${text}`;
     const run = latest.get(key);
     const mayFold = !event.author && event.level !== "detail";
     if (run && mayFold && run.at(-1).at - event.at < HOUR) {

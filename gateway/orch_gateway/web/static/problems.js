@@ -30,7 +30,7 @@ export function underCauses(problems) {
 
 /** The button that undoes the deploy behind a problem, if its command is a rollback. */
 function RollBack({ problem }) {
-  if (!/^orch (stack|service) rollback /.test(problem.command)) return null;
+  if (!problem.suggests_rollback) return null;
   if (problem.kind === "service") {
     return html`<${ActionButton} action="rollback-service" name=${problem.name} label="Roll back" />`;
   }

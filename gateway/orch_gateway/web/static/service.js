@@ -105,7 +105,7 @@ function factsOf(service) {
   };
 }
 
-/** Why a task ended, without the advice that follows it. */
+/** For display only: why a task ended, without the advice. */
 const briefReason = (task) => task.reason?.split("; ")[0];
 
 /** Why a task is not simply running. For a replacement, that is the failure of the task before it. */

@@ -16,6 +16,8 @@ import { html } from "./vendor/preact.js";
 const SHOWN_MARKS = 30;
 const STACK_COLUMNS = [["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
 
+const BAD_OUTCOMES = ["failed", "paused", "rolled back"];
+
 const stackProblems = (name) => problems.value.filter((problem) => problem.stack === name);
 
 /** The user can do nothing about a monitor period, so it is not worth a word of its own. */
@@ -132,7 +134,7 @@ function History({ stack }) {
     <th scope="row">${version.number}</th>
     <td><${Age} at=${version.at} /> ago</td>
     <td>${version.author}</td>
-    <td class=${/failed|paused|rolled/.test(version.outcome) ? "bad" : null}>${outcomeOf(version)}</td>
+    <td class=${BAD_OUTCOMES.includes(version.outcome) ? "bad" : null}>${outcomeOf(version)}</td>
     <td class="note">${version.message}</td>
     <td class="end">${index === 0 ? html`<span class="dim">current</span>` : rollBack(version)}</td>
   </tr>`;
