@@ -76,7 +76,7 @@ class Netd:
     """The network process, which connects the components and runs the event loop."""
 
     def __init__(self, options: NetworkOptions) -> None:
-        libnftables.load()  # fails before anything changes
+        libnftables.load()  # before anything changes, and before the keeper's descriptors arrive
         self._options = options
         self._counters = Counters()
         self.loop = Loop(self._on_error)

@@ -131,3 +131,28 @@ def test_a_node_does_not_start_without_the_library(lab: Lab, tmp_path: Path, com
     assert "apt install nftables" in result.stderr
     assert "Traceback" not in result.stderr
     assert list(tmp_path.iterdir()) == [broken]
+
+
+CROWDED_PROCESS = """
+import os, resource
+from orch_network.datapath.rules.task import task_ruleset
+from orch_network.datapath.tables import repair_ruleset
+from orch_network.kernel import libnftables
+from orch_network.kernel.nftables import Nftables
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
+libnftables.load()
+nftables = Nftables()
+for port in range(1, 4):
+    while os.dup(2) < 1024:
+        pass
+    before = len(os.listdir("/proc/self/fd"))
+    assert repair_ruleset(nftables, task_ruleset(port, port))
+    assert len(os.listdir("/proc/self/fd")) == before
+"""
+
+
+@pytest.mark.promise
+def test_rules_load_in_a_process_with_many_descriptors(lab: Lab) -> None:
+    """Tasks, ports and DNS queries can use up the descriptors that the library's select(2) accepts."""
+    subprocess.run(["nsenter", f"--net={lab.client_path}", sys.executable, "-c", CROWDED_PROCESS], check=True)

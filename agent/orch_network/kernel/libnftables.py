@@ -23,9 +23,33 @@ from orch_network.kernel.netlink import NetlinkSocket
 _LIBRARY = "libnftables.so.1"
 
 
+class _LowDescriptor:
+    """Reserves a low descriptor number for the library's socket.
+
+    The library waits with select(2), and aborts the process if the socket's number is 1024 or more. It also exits if it
+    cannot open the socket. Tasks, published ports and DNS queries can take all other numbers.
+    """
+
+    def __init__(self) -> None:
+        self._placeholder: int | None = None
+
+    def reserve(self) -> None:
+        if self._placeholder is None:
+            self._placeholder = os.open(os.devnull, os.O_RDONLY)
+
+    def release(self) -> None:
+        """Frees the number. The kernel gives the lowest free one to the next socket."""
+        if self._placeholder is not None:
+            os.close(self._placeholder)
+            self._placeholder = None
+
+
+_low_descriptor = _LowDescriptor()
+
+
 @cache
 def load() -> ctypes.CDLL:
-    """Returns the library.
+    """Returns the library. The first call must come before the process has opened many descriptors.
 
     Raises:
         NetworkError: The host lacks it.
@@ -38,6 +62,7 @@ def load() -> ctypes.CDLL:
         ) from failure
     library.nft_ctx_new.restype = ctypes.c_void_p
     library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
+    _low_descriptor.reserve()
     return library
 
 
@@ -54,8 +79,9 @@ def run(commands: str, description: str, beside: NetlinkSocket) -> None:
         try:
             cleanup.enter_context(namespaces.inside(namespace_fd))
         finally:
-            # This also leaves a descriptor free. The library ends the process if it cannot open its socket.
             os.close(namespace_fd)
+        _low_descriptor.release()
+        cleanup.callback(_low_descriptor.reserve)
         # A context's socket and cache belong to one namespace and keep it alive, so each call has its own.
         context = ctypes.c_void_p(library.nft_ctx_new(0))
         cleanup.callback(library.nft_ctx_free, context)
