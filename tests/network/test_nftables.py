@@ -156,3 +156,12 @@ for port in range(1, 4):
 def test_rules_load_in_a_process_with_many_descriptors(lab: Lab) -> None:
     """Tasks, ports and DNS queries can use up the descriptors that the library's select(2) accepts."""
     subprocess.run(["nsenter", f"--net={lab.client_path}", sys.executable, "-c", CROWDED_PROCESS], check=True)
+
+
+def test_the_nodes_sets_suit_older_versions_of_nft(lab: Lab, nftables: Nftables) -> None:
+    """Those crash on the expressions that newer ones store with a set, and cannot save a set of a raw payload."""
+    repair_ruleset(nftables, Ruleset({}, [ElementSet("typed", "typeof ip saddr : ip daddr", "a map")]))
+    repair_ruleset(nftables, node_ruleset(IPV4, only_own_links=True))
+    listing = tool(lab.client_path, "nft", "list", "ruleset")
+    assert [line.strip() for line in listing.splitlines() if "typeof" in line] == ["typeof tcp sequence"]
+    assert 'comment "a map"' in listing

@@ -51,7 +51,8 @@ _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 3, 4, 5, 7
 _HOOK_NUMBER, _HOOK_PRIORITY = 1, 2
 _RULE_CHAIN, _RULE_EXPRESSIONS, _RULE_USERDATA = 2, 4, 7
 _SET_NAME, _SET_FLAGS, _SET_ID, _SET_TIMEOUT, _SET_USERDATA = 2, 3, 10, 11, 13
-_SET_TYPES_AND_LENGTHS = (4, 5, 6, 7)
+_SET_KEY_TYPE = 4
+_SET_TYPES_AND_LENGTHS = (_SET_KEY_TYPE, 5, 6, 7)
 _LIST_ELEMENTS = 3
 _LIST_ITEM = 1
 _ELEMENT_KEY, _ELEMENT_DATA = 1, 2
@@ -64,6 +65,8 @@ _SET_DEFINITION = (_TABLE, _SET_NAME, _SET_FLAGS, *_SET_TYPES_AND_LENGTHS, _SET_
 
 _POLICY_DROP = bytes(4)
 _USERDATA_COMMENT = 0  # libnftnl/udata.h
+_USERDATA_TYPEOF = (3, 4)  # the expressions for a set's key and data
+_TYPE_INTEGER = (4).to_bytes(4, "big")  # nft's datatype.h
 _MESSAGE_HEADER = 4
 _ATTRIBUTE_HEADER = 4
 #: Keeps each list attribute well below the maximum length of 65,535 bytes.
@@ -324,6 +327,9 @@ class Nftables:
         description = f"read table {table}"
         found = Definitions(sets={}, chains={}, rules={})
         for element_set in self._dump(description, _GETSET, table):
+            # nft needs the expression only for a plain integer, whose type does not tell its size.
+            if element_set[_SET_KEY_TYPE] != _TYPE_INTEGER:
+                element_set[_SET_USERDATA] = _without_typeof(element_set.get(_SET_USERDATA, b""))
             found.sets[_text(element_set[_SET_NAME])] = _encode_only(element_set, _SET_DEFINITION)
         for chain in self._dump(description, _GETCHAIN, table):
             name = _text(chain[_CHAIN_NAME])
@@ -344,6 +350,21 @@ class Nftables:
 
 def _encode_only(attributes: Mapping[int, bytes], kinds: Sequence[int]) -> bytes:
     return b"".join(attribute(kind, attributes[kind]) for kind in kinds if kind in attributes)
+
+
+def _without_typeof(userdata: bytes) -> bytes:
+    """Removes the expressions from a set's user data, in which each item is a type byte, a length byte and a value.
+
+    From version 1.1.2, the library stores them for every set, in a form that crashes an older nft. That would break
+    containers that bring their own nft to the host's network, such as fail2ban or a VPN.
+    """
+    kept = b""
+    while userdata:
+        end = 2 + userdata[1]
+        if userdata[0] not in _USERDATA_TYPEOF:
+            kept += userdata[:end]
+        userdata = userdata[end:]
+    return kept
 
 
 def _read_chain(family: int, body: bytes) -> ListedChain:

@@ -29,6 +29,8 @@ ROUTER_HAIRPIN = "hairpin"
 PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}
 #: The VNI of a VXLAN packet and the zero byte after it (RFC 7348). Older libraries cannot join it with another field.
 VNI = "@th,96,32"
+#: nft has no name for this type. With "typeof @th,96,32", version 1.0.2 would save a ruleset that it cannot load.
+_UINT32 = "typeof tcp sequence"
 _PORT = "inet_proto . inet_service"
 
 
@@ -47,7 +49,7 @@ def node_sets(family: Family) -> list[ElementSet]:
         ),
         ElementSet(NODE_ROUTE_USERS, "type uid", "HAProxy's user"),
         ElementSet(NODE_PEERS, f"type {address}", "the other nodes, which may send VXLAN"),
-        ElementSet(NODE_OVERLAY_VNIS, f"typeof {VNI}", "the VNIs of the unencrypted overlays, times 256"),
+        ElementSet(NODE_OVERLAY_VNIS, _UINT32, "the VNIs of the unencrypted overlays, times 256"),
         ElementSet(NODE_OVERLAY_PORTS, f"type {_PORT}", "the ports of the unencrypted overlays"),
         ElementSet(NODE_DATA_PATH_PORTS, f"type {_PORT}", "the ports of VXLAN and WireGuard"),
         ElementSet("bridges", "type ifname . ifname", "the bridges in use, each paired with itself", timeout_s=60),
