@@ -229,7 +229,7 @@ def difference(old: Sequence[T], new: Sequence[T]) -> tuple[list[T], list[T]]:
     after = dict(zip(map(id, new), new, strict=True))
     removed = dict.fromkeys(before[key] for key in before.keys() - after.keys())
     added = dict.fromkeys(item for key, item in after.items() if key not in before)
-    # An item that was sent again is a new object, but no change.
+    # An item that was sent again is a new object, but has not changed.
     return [item for item in removed if item not in added], [item for item in added if item not in removed]
 
 

@@ -12,9 +12,7 @@ from orch_network.datapath.rules.router import RouterSettings, router_ruleset
 from orch_network.datapath.rules.ruleset import Ruleset
 from orch_network.datapath.rules.sets import ROUTER_BACKENDS, ROUTER_PUBLISHED, ROUTER_ROUTES
 from orch_network.datapath.tables import change_elements, install, repair_elements, repair_ruleset
-from orch_network.datapath.uplink import (
-    Uplink,
-)
+from orch_network.datapath.uplink import Uplink
 from orch_network.kernel import conntrack
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network

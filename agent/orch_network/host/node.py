@@ -10,9 +10,7 @@ from orch_network.addresses import IPV4, IPV6, Family, mac_of
 from orch_network.datapath import tables
 from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.router import Router
-from orch_network.datapath.rules.sets import (
-    NODE_ROUTE_USERS,
-)
+from orch_network.datapath.rules.sets import NODE_ROUTE_USERS
 from orch_network.datapath.uplink import Uplink
 from orch_network.host import firewall_warnings, uplinks
 from orch_network.host.forwarding import SYSCTLS, HostForwarding, legacy_tables, turn_on

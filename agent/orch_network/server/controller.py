@@ -309,7 +309,7 @@ class NetworkController:
         started = time.monotonic()
         current = self.tasks.get(task.task_id)
         if current is not None:
-            # A change of `confined` is no conflict, because it applies only to new links.
+            # A change of `confined` is not a conflict, because it applies only to new links.
             if current != replace(task, confined=current.confined):
                 raise Conflict(f"task {task.task_id} is attached with different addresses: detach it first")
             return self.paths.task(task.task_id)

@@ -18,9 +18,7 @@ from orch_network.datapath.rules.task import task_ruleset
 from orch_network.datapath.uplink import Uplink
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import Request, attribute, iterate_attributes, nested, parse_attributes, text
-from orch_network.kernel.nftables import (
-    NftBatch,
-)
+from orch_network.kernel.nftables import NftBatch
 
 MAC = bytes.fromhex("02420a000105")
 ADDRESS = bytes((10, 0, 1, 5))
