@@ -12,7 +12,7 @@ from typing import Final
 from orch_compose.attributes.service import SERVICE
 from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Support, Table
-from orch_model.service_settings import SETTINGS
+from orch_model.x_orch_settings import SETTINGS
 
 BEGIN: Final = "<!-- generated from the loader's table: begin -->"
 END: Final = "<!-- generated from the loader's table: end -->"

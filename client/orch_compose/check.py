@@ -5,9 +5,9 @@ Each file is checked before merging, so that every message points to a line that
 
 from __future__ import annotations
 
+from orch_compose.attributes.from_settings import PORT_CHECK, X_ORCH
 from orch_compose.attributes.service import HEALTHCHECK
 from orch_compose.attributes.top import TOP
-from orch_compose.attributes.x_orch import PORT_CHECK, X_ORCH
 from orch_compose.schema import Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_compose.syntax.report import Report

@@ -4,7 +4,7 @@ from typing import Final
 
 from orch_model.services.modes import is_standalone
 from orch_model.services.restart import decide_restart
-from orch_model.services.runs import last_run
+from orch_model.services.standalone_runs import last_run
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 

@@ -27,7 +27,7 @@ from orch_model.access.task_access import PREFIX_LABEL, ROLE_LABEL
 from orch_model.enums import enum_word
 from orch_model.services.modes import is_standalone
 from orch_model.services.port_checks import has_port_check
-from orch_model.services.runs import created_at_ms, last_run
+from orch_model.services.standalone_runs import created_at_ms, last_run
 from orch_model.templates.placeholders import (
     NodeFacts,
     container_id,

@@ -17,10 +17,10 @@ from orch_model.ingress.parsing import tcp_targets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.network.published_ports import is_wildcard
-from orch_model.service_settings import SETTINGS, Setting, ignored_labels
 from orch_model.services.container_settings import LOG_DRIVERS, SUPPORTED_LOG_OPTIONS, is_supported_log_option
 from orch_model.services.pods import partner_of
 from orch_model.services.port_checks import has_port_check, set_port_check
+from orch_model.x_orch_settings import SETTINGS, Setting, ignored_labels
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec

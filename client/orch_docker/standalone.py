@@ -13,7 +13,7 @@ from orch_docker.documents import Document, Json
 from orch_docker.networks import is_default_reference
 from orch_docker.service_from_docker import read_service_spec
 from orch_model.services.container_settings import LOG_DRIVERS
-from orch_model.services.runs import node_pin
+from orch_model.services.standalone_runs import node_pin
 from orch_model.volumes.anonymous import mount_path
 from orch_model.volumes.short_syntax import parse_volume
 from orch_proto import defaults

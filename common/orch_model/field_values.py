@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from orch_model.enums import enum_word
-from orch_model.service_settings import SETTINGS
-from orch_model.setting_syntax import Group, Syntax
+from orch_model.x_orch_settings import SETTINGS
+from orch_model.x_orch_syntax import Group, Syntax
 from orch_proto import types_pb2
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support.units import format_duration_ms, format_size_bytes

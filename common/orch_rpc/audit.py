@@ -10,7 +10,7 @@ from dataclasses import astuple, dataclass, replace
 from typing import Final
 
 from orch_proto import defaults
-from orch_rpc.actions import AuditAction
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.callers import Caller
 from orch_rpc.errors import Denial, OrchError
 from orch_support import loggers

@@ -1,6 +1,6 @@
-"""The interceptor that enforces the table of methods (`methods.py`) and audits every write.
+"""The interceptor that enforces the table of methods (`method_access.py`) and audits every write.
 
-It also parses the requests, so that no other code sees one that exceeds a limit (`requests.py`).
+It also parses the requests, so that no other code sees one that exceeds a limit (`request_parsing.py`).
 
 Handlers get the authenticated caller from `current_call()`. `Call.require_node` stops a node from acting as another
 node, and `Call.action` and `Call.privileges` complete the audit record.
@@ -24,10 +24,10 @@ import grpc.aio
 from orch_proto import defaults
 from orch_proto.node_pb2 import RelayOutput
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.access import Callers, category_of, describe_allowed_callers
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import AuditEntry, entry_for, record
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authentication import caller_of, peer_of
+from orch_rpc.caller_categories import Callers, category_of, describe_allowed_callers
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
 from orch_rpc.errors import (
     Denial,
@@ -39,8 +39,8 @@ from orch_rpc.errors import (
     from_call_error,
 )
 from orch_rpc.identity import REJOIN
-from orch_rpc.methods import Method, method_at
-from orch_rpc.requests import parse_request
+from orch_rpc.method_access import Method, method_at
+from orch_rpc.request_parsing import parse_request
 from orch_rpc.servers import Interceptor, with_behaviour
 from orch_support.clock import now_unix_ms
 

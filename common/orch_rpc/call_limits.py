@@ -17,14 +17,14 @@ import grpc
 import grpc.aio
 
 from orch_proto import defaults
-from orch_rpc.access import category_of
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authentication import peer_of
+from orch_rpc.caller_categories import category_of
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.connection_limits import Peer, parse_peer
 from orch_rpc.errors import Denial, InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
-from orch_rpc.methods import method_at
+from orch_rpc.method_access import method_at
 from orch_rpc.rate_limit import RateLimit
 from orch_rpc.servers import Interceptor
 

@@ -22,8 +22,8 @@ from typing import Final
 from urllib.parse import unquote
 
 from orch_proto import defaults
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind
 from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit

@@ -23,7 +23,7 @@ from orch_rpc.authentication import peer_of
 from orch_rpc.callers import CallerKind
 from orch_rpc.channels import COMMON_OPTIONS
 from orch_rpc.errors import ORCH_ERROR_KEY, AlreadyExists, FailedPrecondition, Internal, OrchError, Unimplemented
-from orch_rpc.methods import METHODS
+from orch_rpc.method_access import METHODS
 from orch_support import loggers
 
 # The class is generic in the type stubs but not at run time.

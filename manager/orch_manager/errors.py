@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from orch_consensus import errors as consensus_errors
 from orch_manager.store import errors as store_errors
 from orch_rpc import errors
-from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
+from orch_rpc.caller_categories import is_admin
 from orch_rpc.callers import Caller, CallerKind
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from compatibility.old_states import OldState, mounts
-from orch_manager.releases.slots import Reach, is_lost, revision_for
+from orch_manager.releases.revision_choice import Reach, is_lost, revision_for
 from orch_manager.state.queries import redacted
 from orch_manager.state.task_states import new_task
 from orch_manager.store.old_services import OLD_FIELDS, from_old_form, to_old_form

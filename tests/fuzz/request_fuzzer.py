@@ -28,9 +28,9 @@ from fuzz.stall_meter import MeteredLoop, not_counted
 from orch_manager.store.schema import API_KINDS, SCHEMA
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall
-from orch_rpc.access import Callers
+from orch_rpc.caller_categories import Callers
 from orch_rpc.errors import InvalidArgument
-from orch_rpc.methods import METHODS
+from orch_rpc.method_access import METHODS
 from orch_support import loggers
 from orch_support.memory import limit_collections
 from request_fields import FieldPath, field_paths, holder_of, request_types

@@ -40,8 +40,8 @@ from orch_proto import types_pb2 as types
 from orch_proto.daemon_pb2 import InitClusterRequest
 from orch_proto.objects_pb2 import Cluster, Node, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER, Team
-from orch_rpc.access import Callers
 from orch_rpc.authorization import Authorization
+from orch_rpc.caller_categories import Callers
 from orch_rpc.callers import UserRole, act_as
 from orch_rpc.certificates import Authority, new_key, new_request
 from orch_rpc.errors import Internal, OrchError

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from orch_agent.containers.command import Command
+from orch_agent.containers.exec_command import Command
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_builder.containers.runner import StepCommand
 from orch_builder.containers.runtime_runner import RuntimeStepRunner

@@ -12,8 +12,8 @@ from orch_agent.task.pods import PodLink, PodLinks
 from orch_agent.worker import offline_restarts
 from orch_consensus.errors import ProposalError
 from orch_manager.clock import IdSource
-from orch_manager.dispatcher import statuses
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher import task_statuses
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
@@ -212,10 +212,10 @@ class SimulatedAgent:
             return
         sent_ms = int(asyncio.get_running_loop().time() * 1000)
         batch = StatusBatch(updates=updates, replacements=self._replacements.values(), sent_at_unix_ms=sent_ms)
-        statuses.to_leader_time(batch, registry.clock.unix_ms())
+        task_statuses.to_leader_time(batch, registry.clock.unix_ms())
         try:
             taken = await registry.store.update(
-                lambda transaction: statuses.apply_report(
+                lambda transaction: task_statuses.apply_report(
                     transaction, node_id=self.node_id, replacements=batch.replacements, updates=batch.updates
                 ),
                 reason="statuses",

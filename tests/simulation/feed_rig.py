@@ -11,7 +11,7 @@ from typing import Any
 
 from orch_agent.assignments import AssignmentDelta, Assignments
 from orch_manager.clock import IdSource
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.service import _Stream
 from orch_manager.state import task_states
 from orch_manager.store.schema import StoreObject

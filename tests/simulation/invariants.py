@@ -13,8 +13,8 @@ from orch_model.devices import hardware_of
 from orch_model.ingress.entrances import served_ports
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import slot_of
-from orch_model.services.moves import LEAVING, is_moving
 from orch_model.services.pods import partner_of
+from orch_model.services.rebalance_moves import LEAVING, is_moving
 from orch_model.services.task_counts import is_on_node
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, UpdateOrder

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_manager.dispatcher import statuses
+from orch_manager.dispatcher import task_statuses
 from orch_manager.events import recorder
 from orch_manager.events.database import EventDatabase
 from orch_manager.state import task_states
@@ -57,7 +57,7 @@ async def crash(cluster: SimulatedCluster) -> Task:
     status.reason, status.container.exit_code = types.FAILURE_REASON_EXIT_CODE, 1
     updates = [TaskStatusUpdate(task_id=task.id, status=status)]
     calling_as(LOCAL, "Dispatcher/Attach")
-    await cluster.store.update(lambda tx: statuses.apply(tx, task.node_id, updates), reason="test")
+    await cluster.store.update(lambda tx: task_statuses.apply(tx, task.node_id, updates), reason="test")
     return task
 
 

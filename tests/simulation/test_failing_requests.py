@@ -11,7 +11,7 @@ import pytest
 
 import orch
 from orch._convergence.wait import last_progress
-from orch_manager.releases.requests import RequestJudge
+from orch_manager.releases.http_errors import RequestJudge
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion
 from orch_proto import objects_pb2 as objects

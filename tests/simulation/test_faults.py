@@ -14,7 +14,7 @@ from orch_manager.control_loops.cleanup import reaper, removal
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.scheduler import placement
 from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.dispatcher import assignments, feed, statuses
+from orch_manager.dispatcher import assignments, feed, task_statuses
 from orch_manager.dispatcher.service import _Stream
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
@@ -237,7 +237,7 @@ def test_a_status_that_cannot_be_written_spares_the_rest_of_its_report(monkeypat
         cluster = await started()
         await cluster.apply(stack(service("bad", 2), service("web", 2)))
         await cluster.converge()
-        break_function(monkeypatch, statuses, "drop_reason", is_bad_work)
+        break_function(monkeypatch, task_statuses, "drop_reason", is_bad_work)
         tasks = cluster.store.find(Task, node_id="node0")
         updates = [TaskStatusUpdate(task_id=task.id, status=task.status) for task in tasks]
         for update in updates:

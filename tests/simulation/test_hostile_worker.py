@@ -11,7 +11,7 @@ import pytest
 from google.protobuf import text_format
 
 from orch_agent.network.desired_state import LocalNode, is_peer_address
-from orch_manager.dispatcher import statuses
+from orch_manager.dispatcher import task_statuses
 from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.state import task_states
 from orch_manager.store.transaction import PendingState, Transaction
@@ -59,7 +59,9 @@ def test_extreme_values_do_not_stop_the_leader(monkeypatch: pytest.MonkeyPatch, 
         (task,) = cluster.store.all(Task)
         text = REPORTS[field].replace("OLD", task.id).replace("NEW", "n" * ID_LENGTH)
         batch = text_format.Parse(text, StatusBatch())
-        take = partial(statuses.apply_report, node_id="node0", replacements=batch.replacements, updates=batch.updates)
+        take = partial(
+            task_statuses.apply_report, node_id="node0", replacements=batch.replacements, updates=batch.updates
+        )
         await cluster.store.update(take, reason="statuses")
         await asyncio.sleep(5)
         monkeypatch.setattr(LoopClock, "offset_ms", -60_000)
@@ -126,7 +128,7 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
         await cluster.store.update(evict, reason="evict")
         await asyncio.sleep(30)
         forged = Replacement(task_id="n" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
-        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[])
+        take = partial(task_statuses.apply_report, node_id="node0", replacements=[forged], updates=[])
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()
         assert taken.refused == [forged.task_id]
@@ -151,9 +153,9 @@ def test_a_late_replacement_costs_no_look_at_other_tasks() -> None:
         transaction.create(rival)
         late = Replacement(task_id="n" * ID_LENGTH, replaces=old.id)
         with lines_run() as lines:
-            assert not statuses.adoption_problem(transaction, "node0", late, has_just_ended=False)
+            assert not task_statuses.adoption_problem(transaction, "node0", late, has_just_ended=False)
         transaction.create(Task(id="heir", networks=old.networks))
-        assert "address" in statuses.adoption_problem(transaction, "node0", late, has_just_ended=False)
+        assert "address" in task_statuses.adoption_problem(transaction, "node0", late, has_just_ended=False)
         return lines
 
     assert_no_growth(run(scenario(1)), run(scenario(20)))
@@ -167,7 +169,7 @@ def test_replacement_needs_an_ascii_id() -> None:
         task = cluster.store.all(Task)[0]
         forged = Replacement(task_id="\u00e9" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
         ended = TaskStatusUpdate(task_id=task.id, status={"state": task_states.FAILED})
-        take = partial(statuses.apply_report, node_id=task.node_id, replacements=[forged], updates=[ended])
+        take = partial(task_statuses.apply_report, node_id=task.node_id, replacements=[forged], updates=[ended])
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()
         assert taken.refused == [forged.task_id]
@@ -307,7 +309,7 @@ def test_a_replacement_has_its_own_partner(partner: str) -> None:
         ids = {"none": "", "another slot": cluster.live("vpn")[1].id, "another service": cluster.live("bank")[0].id}
         forged = Replacement(task_id=new_id, replaces=old.id, partner_task_id=ids[partner])
         update = TaskStatusUpdate(task_id=old.id, status={"state": task_states.FAILED})
-        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[update])
+        take = partial(task_statuses.apply_report, node_id="node0", replacements=[forged], updates=[update])
         assert (await cluster.store.update(take, reason="statuses")).refused == [new_id]
         await cluster.finish()
 

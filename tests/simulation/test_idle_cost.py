@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from orch_agent.host.health import NodeHealth
+from orch_agent.host.node_problems import NodeHealth
 from orch_agent.worker.disk_limits import enforce_disk_limits
 from orch_manager.api.streams import StreamApi
 from orch_proto import defaults
@@ -93,7 +93,7 @@ def test_an_agents_checks_share_their_wakeups(tmp_path: Path, monkeypatch: pytes
 
     async def scenario() -> None:
         timers, link, loop = Timers(), Link(), asyncio.get_running_loop()
-        monkeypatch.setattr("orch_agent.host.health.time", SimpleNamespace(monotonic=loop.time))
+        monkeypatch.setattr("orch_agent.host.node_problems.time", SimpleNamespace(monotonic=loop.time))
         async with TaskGroup() as group:
             worker = make_node(tmp_path / "tasks", group, ScriptedNode()).worker
             await worker.runtime_connected()

@@ -18,7 +18,7 @@ from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import NAMESPACE_LABEL
-from orch_model.services import moves
+from orch_model.services import rebalance_moves
 from orch_proto.control_pb2 import RebalanceRequest, RebalanceResponse
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_AVAILABILITY_PAUSE, NodeAvailability, StackSpec
@@ -72,7 +72,7 @@ async def ask(cluster: Cluster, *targets: str, dry_run: bool = False) -> Rebalan
 
 
 def abandoned(cluster: Cluster) -> list[str]:
-    return [task.move.reason for task in web_tasks(cluster) if task.move.state == moves.ABANDONED]
+    return [task.move.reason for task in web_tasks(cluster) if task.move.state == rebalance_moves.ABANDONED]
 
 
 @pytest.mark.parametrize("parallelism", [1, 2])
@@ -96,7 +96,7 @@ def test_moves_are_start_first_and_bounded(parallelism: int) -> None:
             assert (min(serving), max(serving)) == (6, 6 + parallelism)
             assert len(plan.moves) == 4
             assert spread(cluster) == {"node0": 2, "node1": 2, "node2": 2}
-            assert not any(map(moves.is_moving, web_tasks(cluster)))
+            assert not any(map(rebalance_moves.is_moving, web_tasks(cluster)))
             assert not (await ask(cluster)).moves
 
     run(scenario())
@@ -272,7 +272,7 @@ async def storm(seed: int) -> None:
         for _ in range(2):
             await asyncio.sleep(40)
             await cluster.converge(within_s=200)
-            assert not any(map(moves.is_moving, cluster.store.all(Task)))
+            assert not any(map(rebalance_moves.is_moving, cluster.store.all(Task)))
             plan = await ask(cluster)
         assert not plan.moves
         for each in cluster.store.all(Service):

@@ -12,9 +12,9 @@ import pytest
 
 from orch_manager.control_loops.orchestrator import focus, handover, jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
+from orch_manager.control_loops.orchestrator.dependency_waits import DependencyWaits
 from orch_manager.control_loops.orchestrator.loop import Orchestrator, _Nodes
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
-from orch_manager.control_loops.orchestrator.waits import DependencyWaits
 from orch_manager.state import task_states
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.modes import is_global, is_job

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from orch_manager.clock import IdSource
-from orch_manager.relay import delivery
+from orch_manager.relay import image_delivery
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.service import RelayService
 from orch_manager.store.store import Store
@@ -88,10 +88,10 @@ class Source:
 @pytest.mark.parametrize(("nodes", "most"), [(100, 16), (1, 1)])
 def test_nodes_take_turns_to_fetch_an_image(nodes: int, most: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each transfer is a process on the source. One node cannot take all turns."""
-    monkeypatch.setattr(delivery, "current_call", lambda: SimpleNamespace(require_node=lambda _: None))
+    monkeypatch.setattr(image_delivery, "current_call", lambda: SimpleNamespace(require_node=lambda _: None))
     source = cast("Any", Source())
     store = SimpleNamespace(get=lambda *_: None, find=lambda *_, **__: [])
-    images = delivery.ImageDelivery(
+    images = image_delivery.ImageDelivery(
         cast("Any", store), source, source, cast("Any", SimpleNamespace(may_fetch=lambda *_: True))
     )
 

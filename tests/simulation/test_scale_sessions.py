@@ -15,8 +15,8 @@ from orch_agent.session.timing import SessionTiming
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.arrivals import Arrivals
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.dispatcher.liveness import Liveness
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.heartbeat_deadlines import Liveness
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall

@@ -13,7 +13,7 @@ import pytest
 
 from orch_consensus.errors import TRANSIENT_ERRORS
 from orch_manager.control_loops import runner
-from orch_manager.control_loops.orchestrator import schedules
+from orch_manager.control_loops.orchestrator import job_schedules
 from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.transaction import Transaction
@@ -294,7 +294,7 @@ def test_a_change_keeps_the_run_that_is_owed() -> None:
 def test_a_year_without_a_leader_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half a million due times become one entry and one run, after a few look-ups."""
     lookups: list[object] = []
-    monkeypatch.setattr(schedules, "due_times", lambda *args: (lookups.append(args), due_times(*args))[1])  # type: ignore[func-returns-value]
+    monkeypatch.setattr(job_schedules, "due_times", lambda *args: (lookups.append(args), due_times(*args))[1])  # type: ignore[func-returns-value]
 
     async def main() -> None:
         loops = Calendar("2027-06-01T12:00:01Z")

@@ -8,7 +8,7 @@ from operator import methodcaller
 import pytest
 
 from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
-from orch_manager.dispatcher.statuses import to_leader_time
+from orch_manager.dispatcher.task_statuses import to_leader_time
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.services import restart

@@ -29,7 +29,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import SetTeamRequest
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
-from orch_rpc.access import Callers
+from orch_rpc.caller_categories import Callers
 from orch_rpc.callers import UserRole, act_as
 from simulation.team_requests import KINDS, TEAMS, Requests, generous_team
 

@@ -16,7 +16,7 @@ from orch_manager.state.volume_copies import (
     stays_with_volumes,
 )
 from orch_manager.store.transaction import Transaction
-from orch_model.services.slots import is_unplaced
+from orch_model.services.vacancies import is_unplaced
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Node, Task, VolumeHold
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER, NodeSpec

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.dispatcher import statuses
+from orch_manager.dispatcher import task_statuses
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import TaskStatusUpdate
 from orch_proto.objects_pb2 import Task
@@ -51,7 +51,7 @@ def test_a_stored_status_is_small() -> None:
         status.health.last_output = status.limits.error = text
         status.ports.extend([PortStatus(host_ip="x" * 128)] * 1000)
         updates = [TaskStatusUpdate(task_id=task.id, status=status)]
-        await cluster.store.update(lambda change: statuses.apply(change, task.node_id, updates), reason="test")
+        await cluster.store.update(lambda change: task_statuses.apply(change, task.node_id, updates), reason="test")
         stored = (cluster.store.get(Task, task.id) or task).status
         assert stored.error.startswith("é")
         assert stored.ByteSize() < 32 * 1024

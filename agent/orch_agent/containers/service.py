@@ -12,7 +12,7 @@ from pathlib import Path
 from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
 from orch_agent.containers.attachment import Attachment
-from orch_agent.containers.command import Command
+from orch_agent.containers.exec_command import Command
 from orch_agent.containers.file_calls import FileCalls
 from orch_agent.containers.port_forward import forward_connection
 from orch_agent.containers.processes import read_processes

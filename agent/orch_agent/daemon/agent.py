@@ -24,8 +24,8 @@ from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.task_sockets import TaskSockets
 from orch_agent.host.cdi import CdiSpecifications
 from orch_agent.host.description import describe_node
-from orch_agent.host.health import NodeHealth
 from orch_agent.host.membership import NodeMembership
+from orch_agent.host.node_problems import NodeHealth
 from orch_agent.host.routes import watch_routes
 from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector

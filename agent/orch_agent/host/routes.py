@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from typing import Final
 
 from orch_kernel import KernelError
-from orch_model.network.routes import summarize
+from orch_model.network.host_routes import summarize
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Subnet
 from orch_network.kernel import rtnetlink as rt

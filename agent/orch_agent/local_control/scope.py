@@ -16,7 +16,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_IMAGE, OBJECT_KIND_VOLUME
 from orch_rpc.authorization import ServerPolicy, current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import PermissionDenied
-from orch_rpc.methods import method_named
+from orch_rpc.method_access import method_named
 
 
 class DaemonPolicy(ServerPolicy):

@@ -22,8 +22,8 @@ from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLines, LogsCall, RelayCall, RelayOutput
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_TASK
-from orch_rpc.actions import AuditAction, task_action
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import AuditAction, task_action
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, InvalidArgument, Unavailable, from_call_error
 from orch_support.waiting import wait_for_event

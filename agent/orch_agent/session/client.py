@@ -32,7 +32,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto.version import VERSION
 from orch_rpc.errors import InvalidArgument, OrchError
 from orch_rpc.identity import REJOIN
-from orch_rpc.requests import parse_request
+from orch_rpc.request_parsing import parse_request
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
 from orch_support.waiting import wait_for_event

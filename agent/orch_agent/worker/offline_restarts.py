@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from orch_model.services import restart
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import partner_of
-from orch_model.services.runs import carry_over
+from orch_model.services.standalone_runs import carry_over
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects

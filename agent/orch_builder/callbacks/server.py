@@ -18,8 +18,8 @@ from orch_model.events import StoreEventSink
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
 from orch_rpc import servers
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import LOCAL_BUILD, record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial, from_status
 from orch_support import loggers

@@ -16,7 +16,7 @@ from orch_images import digests, manifests
 from orch_images.errors import DigestMismatch
 from orch_images.limits import DEFAULT_ARCHIVE_LIMITS
 from orch_images.reference import Reference
-from orch_images.registry import reasons
+from orch_images.registry import connection_errors
 from orch_images.registry.credentials import Credentials
 from orch_images.registry.errors import (
     RegistryBusy,
@@ -205,7 +205,7 @@ class RegistryClient:
             try:
                 return attempt(endpoint)
             except (urllib3.exceptions.HTTPError, ssl.SSLError, OSError) as error:
-                failures.append(reasons.explain(endpoint.url, error))
+                failures.append(connection_errors.explain(endpoint.url, error))
             except RegistryError as error:
                 refused = error  # report the last error, which comes from the registry rather than a mirror
         if refused is not None:

@@ -24,7 +24,7 @@ from orch_images import manifests
 from orch_images.errors import ImageError
 from orch_images.limits import DEFAULT_ARCHIVE_LIMITS
 from orch_images.reference import DEFAULT_TAG, Reference
-from orch_images.registry import addresses, reasons
+from orch_images.registry import addresses, connection_errors
 from orch_images.registry.credentials import Credentials
 from orch_images.registry.errors import RegistryError
 from orch_images.registry.pace import TooSlow, release_response
@@ -126,7 +126,7 @@ class RegistryTransport:
                 if needs_proof and not self._is_registry(pool, endpoint, host):
                     raise RegistryError(
                         f"{target.netloc} is on the node itself and does not answer like a registry; check the port, "
-                        f"or set allow_local: true for {endpoint.registry} in {reasons.SETTINGS}"
+                        f"or set allow_local: true for {endpoint.registry} in {connection_errors.SETTINGS}"
                     )
                 response = _open(pool, method, target.request_uri, headers, **options)
             except exceptions.ConnectTimeoutError as error:  # includes refused connections
@@ -170,7 +170,7 @@ class RegistryTransport:
     def _refusal(self, url: str, why: str = "which only the node can reach") -> RegistryError:
         return RegistryError(
             f"the registry {self._registry} refers to {parse_url(url).netloc!r}, {why}; if you trust the registry, "
-            f"set allow_local: true for it in {reasons.SETTINGS}"
+            f"set allow_local: true for it in {connection_errors.SETTINGS}"
         )
 
     def _pool_at(self, endpoint: RegistryEndpoint, url: str, address: str) -> urllib3.HTTPConnectionPool:

@@ -15,7 +15,7 @@ from operator import attrgetter
 
 from orch_network import limits
 from orch_network.addresses import IPV4, Family, format_address, pack_addresses, parse_address
-from orch_network.datapath import slots
+from orch_network.datapath import backend_shares
 from orch_network.datapath.rules.sets import (
     ROUTER_BACKENDS,
     ROUTER_HAIRPIN,
@@ -260,11 +260,11 @@ class LoadBalancer:
 def _next_owners(previous: BackendPool | None, members: tuple[bytes, ...], learned: Sequence[bytes | None]) -> Owners:
     """Returns the new owner of each slot, with a fast path for the one-for-one swaps of a rolling update."""
     if previous is None:
-        return slots.assign(learned, members)
+        return backend_shares.assign(learned, members)
     old, new = set(previous.members[: limits.SLOTS]), set(members[: limits.SLOTS])
     if len(old) == len(new):
-        return slots.transfer(previous.owners, sorted(old - new), sorted(new - old))
-    return slots.assign(previous.owners, members)
+        return backend_shares.transfer(previous.owners, sorted(old - new), sorted(new - old))
+    return backend_shares.assign(previous.owners, members)
 
 
 def _add_differences(

@@ -17,7 +17,7 @@ import time
 
 from orch_kernel.loop import EDGE_READ
 from orch_runtime.pipe_server import peek, unread_bytes
-from orch_runtime.supervisor.journal import JournalStream
+from orch_runtime.supervisor.journald import JournalStream
 from orch_runtime.supervisor.output_pipe import CONGESTION_RETRY_S, OutputPipe
 
 TYPE_CHECKING = False

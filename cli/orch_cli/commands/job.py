@@ -16,7 +16,7 @@ from orch_cli.output.listing import Column, Listing, add_list_options, print_lis
 from orch_cli.output.units import format_ago, format_elapsed, format_time
 from orch_model.job_runs import describe_cron, describe_run, describe_schedule, next_run, outcome_word
 from orch_model.services.modes import is_scheduled
-from orch_model.services.slots import is_unplaced
+from orch_model.services.vacancies import is_unplaced
 from orch_proto.objects_pb2 import RUN_OUTCOME_RUNNING, RUN_OUTCOME_SUCCEEDED, JobRun, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.clock import now_unix_ms

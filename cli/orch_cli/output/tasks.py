@@ -13,7 +13,7 @@ from orch_model.enums import enum_word
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.canary import is_canary
 from orch_model.services.modes import Slot, is_standalone, slot_of
-from orch_model.services.runs import created_at_ms, last_run
+from orch_model.services.standalone_runs import created_at_ms, last_run
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task

@@ -20,7 +20,7 @@ from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.networks import LOCAL_NETWORKS
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
-from orch_model.service_settings import SETTINGS
+from orch_model.x_orch_settings import SETTINGS
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 from orch_proto.types_pb2 import SecretVariable

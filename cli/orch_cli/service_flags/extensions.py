@@ -11,8 +11,8 @@ from orch_cli.service_flags.values import gpus
 from orch_model.devices import is_gpu
 from orch_model.ingress.one_line import parse_routes
 from orch_model.ingress.syntax import route_name
-from orch_model.service_settings import SETTINGS, Setting
-from orch_model.setting_syntax import Syntax
+from orch_model.x_orch_settings import SETTINGS, Setting
+from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
 _ROUTES: Final = FlagType(SETTINGS["routes"].syntax.metavar, collection=list, removal_metavar="HOST[/PATH]")

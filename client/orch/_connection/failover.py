@@ -22,7 +22,7 @@ from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, List
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import Cancelled, OutcomeUnknown, Unavailable, is_from_orch
-from orch_rpc.methods import method_at
+from orch_rpc.method_access import method_at
 from orch_rpc.tls_failures import explain_connection, never_connected
 from orch_support.cancellation import CancellationGuard
 

@@ -30,9 +30,9 @@ from orch_model.services.modes import (
     slot_of,
 )
 from orch_model.services.revisions import has_fallback, is_waiting
-from orch_model.services.slots import is_current, is_unplaced, not_restarted
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
+from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
 from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import WAIT_REASON_PROMOTION, Node, Service, Task

@@ -23,11 +23,11 @@ from orch._convergence.verdicts import VerdictReader
 from orch._convergence.watch import StackState
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_standalone, monitor_ms, slot_of
-from orch_model.services.moves import ARRIVING, QUEUED, describe, is_moving
+from orch_model.services.rebalance_moves import ARRIVING, QUEUED, describe, is_moving
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_candidate
-from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_on_node
+from orch_model.services.vacancies import is_current
 from orch_proto import defaults
 from orch_proto.control_pb2 import PlannedMove
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_MONITORED, RELEASE_OUTCOME_SUCCEEDED, Service, Task

@@ -12,8 +12,8 @@ from orch._convergence.pods import apply_pods
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.releases import ROLLBACK_STATES, request_failure
 from orch_model.services.restart import was_lost
-from orch_model.services.slots import is_current
 from orch_model.services.task_counts import is_stopping
+from orch_model.services.vacancies import is_current
 from orch_model.services.verdict import (
     MAY_COMPLETE,
     Evidence,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_compose.attributes.deploy import DEPLOY, DEVICE_REQUEST
-from orch_compose.attributes.x_orch import X_ORCH
+from orch_compose.attributes.from_settings import X_ORCH
 from orch_compose.schema import (
     EXTENSION,
     LABELS,

@@ -1,12 +1,12 @@
-"""Reads ``x-orch``, and the labels that stand in for it, by the table in `orch_model.service_settings`."""
+"""Reads ``x-orch``, and the labels that stand in for it, by the table in `orch_model.x_orch_settings`."""
 
 from __future__ import annotations
 
 from orch_compose.syntax.view import MappingView
 from orch_model.access.task_access import socket_access
-from orch_model.service_settings import SETTINGS, ignored_labels
 from orch_model.services.cron import schedule_problems
-from orch_model.setting_syntax import Syntax
+from orch_model.x_orch_settings import SETTINGS, ignored_labels
+from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE
 

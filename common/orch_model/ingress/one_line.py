@@ -7,7 +7,7 @@ from collections.abc import MutableSequence
 from typing import Final
 
 from orch_model.ingress.parsing import parse_address, parse_host, parse_path
-from orch_model.setting_syntax import keyed_values, split_words
+from orch_model.x_orch_syntax import keyed_values, split_words
 from orch_proto.types_pb2 import Route
 
 _KEYS: Final = ("host", "path", "port", "strip_path", "redirect", "certificate")

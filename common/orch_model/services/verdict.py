@@ -29,7 +29,7 @@ from orch_model.services.modes import (
 from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests, has_candidate
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
-from orch_model.services.slots import has_finished_its_work, is_current, is_unplaced, not_restarted
+from orch_model.services.vacancies import has_finished_its_work, is_current, is_unplaced, not_restarted
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 
 from orch_model.ingress.listing import ServiceRoute
 from orch_model.network.features import DIRECT_DRIVERS
-from orch_model.network.routes import nodes_by_route
+from orch_model.network.host_routes import nodes_by_route
 from orch_model.status.problem import ClusterProblem, ProblemKind, Severity
 from orch_model.status.route_problems import route_problems
 from orch_model.status.snapshot import Snapshot

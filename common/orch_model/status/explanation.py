@@ -15,7 +15,7 @@ from orch_model.enums import enum_word
 from orch_model.events import describe_event, failure_text
 from orch_model.job_runs import active_run, describe_run, describe_schedule
 from orch_model.nodes import node_availability, node_status
-from orch_model.services import moves
+from orch_model.services import rebalance_moves
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.job_completions import SlotState, count_slots, is_active
 from orch_model.services.modes import (
@@ -31,9 +31,9 @@ from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import is_waiting
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
-from orch_model.status.findings import refusal_text
 from orch_model.status.problem import ClusterProblem, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems
+from orch_model.status.service_wording import refusal_text
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -393,7 +393,7 @@ def _live_task_steps(snapshot: Snapshot, task: Task, told_refusals: list[Sequenc
 def task_note(task: Task) -> str:
     """Says why a task moves or is replaced, and which devices it holds. Empty for an ordinary task."""
     devices = ", ".join(device.name for device in task.assigned_devices) if is_on_node(task) else ""
-    why = moves.describe(task.move) if task.move.state else replacement_reason(task)
+    why = rebalance_moves.describe(task.move) if task.move.state else replacement_reason(task)
     return "; ".join(filter(None, (why, f"has {devices}" if devices else "")))
 
 

@@ -6,7 +6,7 @@ from shlex import quote
 
 from orch_model.job_runs import active_run, describe_run
 from orch_model.services.modes import is_suspended
-from orch_model.status.findings import Finding
+from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (

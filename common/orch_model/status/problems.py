@@ -9,10 +9,10 @@ from typing import Final, get_args
 
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
-from orch_model.status.findings import FAULT_ADVICE
 from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration, expiry, sentence
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
+from orch_model.status.service_wording import FAULT_ADVICE
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.volumes.copies import export_command

@@ -9,8 +9,8 @@ from typing import Final
 
 from orch_model.ingress.listing import ServiceRoute, service_routes
 from orch_model.ingress.nodes import is_ingress_node
-from orch_model.status.findings import Finding
 from orch_model.status.problem import ClusterProblem, Severity, duration, expiry
+from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_SECRET, NODE_STATE_READY, CertificateStatus, Node, Service

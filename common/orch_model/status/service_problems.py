@@ -22,13 +22,13 @@ from orch_model.services.pods import partner_of, partners_of
 from orch_model.services.releases import PAUSED, fails_requests
 from orch_model.services.restart import uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
-from orch_model.services.runs import should_run
-from orch_model.services.slots import has_finished_its_work, is_unplaced, not_restarted
+from orch_model.services.standalone_runs import should_run
+from orch_model.services.vacancies import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.services.verdict import last_exit
-from orch_model.status import findings
-from orch_model.status.findings import Finding
+from orch_model.status import service_wording
 from orch_model.status.job_problems import run_finding
 from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration
+from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -125,7 +125,7 @@ class _Check:
     def problems(self) -> list[ClusterProblem]:
         """Returns one problem for each cause."""
         if self.service.fault:
-            return [self._problem(findings.fault(self.service))]
+            return [self._problem(service_wording.fault(self.service))]
         if self.service.pending_delete or self.service.is_skipped:
             return []
         by_topic: dict[str, Finding] = {}
@@ -134,7 +134,7 @@ class _Check:
             *map(self._check_task, self._suspects()),
             self._memory_kills(),
             self._unhealthy(),
-            findings.at_maximum(self.service),
+            service_wording.at_maximum(self.service),
         ):
             if finding:
                 by_topic.setdefault(finding.topic, finding)
@@ -230,7 +230,7 @@ class _Check:
         else:
             return None
         last = max(failed, key=lambda task: task.status.timestamp_unix_ms, default=None)
-        return findings.given_up(self._snapshot, self.service, last, summary) if last else None
+        return service_wording.given_up(self._snapshot, self.service, last, summary) if last else None
 
     def _memory_kills(self) -> Finding | None:
         """Counts the recent kills since the last update, which may have raised the limit."""
@@ -248,7 +248,7 @@ class _Check:
         cause = f"killed {count} times in the last hour"
         if limit := self.service.spec.task.resources.limits.memory_bytes:
             cause += f" (its limit is {as_size(limit)})"
-        return replace(findings.out_of_memory(self.service, cause), severity=Severity.WARNING)
+        return replace(service_wording.out_of_memory(self.service, cause), severity=Severity.WARNING)
 
     # ---- tasks that should run -------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class _Check:
         health = task.status.health
         name = self._snapshot.task_name(task)
         cause = f"{name}: {counted(health.failing_streak, 'check')} in a row failed: {health.last_output.strip()}"
-        return replace(findings.unhealthy(self.service, cause), task=task)
+        return replace(service_wording.unhealthy(self.service, cause), task=task)
 
     def _suspects(self) -> Iterator[Task]:
         """Yields the live tasks that are worth a closer look. That look is too slow for all tasks of a large deploy."""
@@ -291,25 +291,25 @@ class _Check:
         if task.status.state <= types.TASK_STATE_PENDING:
             caused_by = self._awaited_node_problem(task)
             if caused_by or is_unplaced(task):
-                return findings.unplaced(self._snapshot, task, caused_by)
+                return service_wording.unplaced(self._snapshot, task, caused_by)
         if task.node_id in self._snapshot.down:
             caused_by = self._first_node_problem([task.node_id])
-            return replace(findings.on_down_node(self._snapshot, task), caused_by=caused_by)
+            return replace(service_wording.on_down_node(self._snapshot, task), caused_by=caused_by)
         exits = self._exits(task)
         if exits and not _ended_as_intended(exits[0]):
-            finding = findings.failure(self._snapshot, self.service, exits[0], _exit_count(task))
+            finding = service_wording.failure(self._snapshot, self.service, exits[0], _exit_count(task))
             wait_ms = task.not_before_unix_ms - self._now_ms
             if wait_ms > 0:
                 return replace(finding, cause=f"{finding.cause}; the next attempt is in {duration(wait_ms)}")
             return finding
         if task.restart_count and not exits:  # the tasks that ended are no longer kept
             cause = f"{self._snapshot.task_name(task)} has ended {counted(task.restart_count, 'time')} in a row"
-            return findings.crash(self.service, cause, is_repeated=True)
+            return service_wording.crash(self.service, cause, is_repeated=True)
         return self._slow(task)
 
     def _awaited_node_problem(self, task: Task) -> str:
         """Returns the problem of a node that a pending task waits for. That node must be known to suit the service."""
-        unready = findings.unready_node_ids(task)
+        unready = service_wording.unready_node_ids(task)
         has_volume = any(each.volume for each in task.refusals)
         is_only_choice = has_volume or all(each.filter == "ready" for each in task.refusals)
         if unready and not is_only_choice:
@@ -379,7 +379,7 @@ class _Check:
         service = self.service
         status = service.update_status
         if fails_requests(service):
-            return findings.failing_requests(service)
+            return service_wording.failing_requests(service)
         if status.state in PAUSED:
             return self._paused_update(caused_by)
         is_rollback = status.state in (types.UPDATE_STATE_ROLLBACK_STARTED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
@@ -391,11 +391,11 @@ class _Check:
             return None
         abandoned = (each for each in self._tasks if each.spec_version == service.previous.spec_version)
         failed = next((each for each in abandoned if each.status.state in _FAILURES), None)
-        return findings.rolled_back(self._snapshot, service, failed)
+        return service_wording.rolled_back(self._snapshot, service, failed)
 
     def _paused_update(self, caused_by: str) -> Finding:
         """Adds the crash to a pause that no other problem explains, because the failed task has not been restarted."""
-        finding = findings.paused_update(self.service, caused_by)
+        finding = service_wording.paused_update(self.service, caused_by)
         failed = (each for each in self._tasks if each.status.state in _FAILURES)
         crashed = last_exit(each for each in failed if belongs_to(each, self.service))
         if caused_by or crashed is None:
@@ -420,7 +420,7 @@ class _Check:
         causes = (problem for each in service.spec.depends_on for problem in found.get(each.service, ()))
         cause = next(causes, None)
         if service.wait.reason == WAIT_REASON_STOPPED_ROLLOUT and service.wait.service in self._snapshot.rolled_back:
-            return self._problem(findings.stranded(self._snapshot, service, cause.key if cause else ""))
+            return self._problem(service_wording.stranded(self._snapshot, service, cause.key if cause else ""))
         is_recent = self._now_ms - service.wait.since_unix_ms < defaults.STATUS_STARTING_MS
         if cause is None and (is_recent or self._follows_canary()):
             return None

@@ -10,8 +10,8 @@ from orch_model.events import failure_text
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import ROLLBACK_STATES
-from orch_model.services.slots import given_up_at_ms
 from orch_model.services.task_counts import down_nodes
+from orch_model.services.vacancies import given_up_at_ms
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
 from orch_proto.objects_pb2 import Node, Service, Stack, Task

@@ -20,7 +20,7 @@ from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_st
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import version_has_run
 from orch_model.services.revisions import belongs_to, can_roll_back
-from orch_model.services.runs import awaits_start, should_run
+from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.explanation import task_note
 from orch_model.status.problems import Settled, find_problems

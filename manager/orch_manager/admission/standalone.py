@@ -11,7 +11,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.network.published_ports import PortIndex
 from orch_model.services.constraints import first_violated
-from orch_model.services.runs import pinned_node_ids
+from orch_model.services.standalone_runs import pinned_node_ids
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec

@@ -22,8 +22,8 @@ from orch_model.generic_resources import reservation_problems
 from orch_model.ingress.rules import invalid_route_reason, mismatches
 from orch_model.ingress.syntax import route_name
 from orch_model.limits import STACK_LABEL, STACK_NAME, spec_size_problems, stack_size_problems
+from orch_model.network.host_routes import Subnet
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
-from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems

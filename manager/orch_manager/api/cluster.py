@@ -36,8 +36,8 @@ from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Network, Node, Stack, Volume, VolumeCopy
 from orch_rpc import backups
-from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
+from orch_rpc.caller_categories import is_admin
 from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.control_loops.scheduler.volume_affinity import Affinities
 from orch_manager.state import queries, task_states
 from orch_manager.state.volume_copies import (
     CURRENT,

@@ -11,7 +11,7 @@ from orch_manager.api.threads import in_thread
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.authorization.scope import rechecked
-from orch_manager.control_loops.orchestrator.moves import update_obstacle
+from orch_manager.control_loops.orchestrator.rebalance_moves import update_obstacle
 from orch_manager.control_loops.scheduler.balance import Movable, plan_moves
 from orch_manager.control_loops.scheduler.filters import explain
 from orch_manager.control_loops.scheduler.nodes import NodeSet
@@ -26,7 +26,7 @@ from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.access.task_access import is_api_socket
 from orch_model.services.constraints import preference_value
 from orch_model.services.modes import is_global, is_job, is_standalone
-from orch_model.services.moves import LEAVING, QUEUED, is_moving
+from orch_model.services.rebalance_moves import LEAVING, QUEUED, is_moving
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import NETWORK_TYPES, file_system_of, stores_data_on_node
 from orch_proto import defaults

@@ -10,9 +10,9 @@ from typing import Any
 
 from orch_consensus.errors import DatastoreFull
 from orch_manager.api.cluster import ClusterApi
-from orch_manager.api.destinations import DestinationApi
 from orch_manager.api.listing import Lister
 from orch_manager.api.logins import list_logins, remove_login, set_login
+from orch_manager.api.notification_destinations import DestinationApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.rebalance import rebalance
 from orch_manager.api.stacks.membership import current_author
@@ -46,10 +46,10 @@ from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
-from orch_rpc.access import Callers, category_of
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
+from orch_rpc.caller_categories import Callers, category_of
 from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import Denial
 

@@ -10,7 +10,7 @@ from orch_manager.api.object_checks import check_spec, check_version
 from orch_manager.api.references import check_not_removed
 from orch_manager.api.stacks.membership import StackMembership
 from orch_manager.authorization.lookup import resolve
-from orch_manager.control_loops.orchestrator import jobs, schedules
+from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
@@ -84,7 +84,7 @@ def write_spec(
     check_quotas(transaction, written, what)
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
-        schedules.start_run(edited, now_ms, "the job was restarted")
+        job_schedules.start_run(edited, now_ms, "the job was restarted")
     for each in written:
         if rollback and not is_job(service):
             note_requested_rollback(each, now_ms)
@@ -126,7 +126,7 @@ def with_requested_run(transaction: Transaction, job: Service, author: str, now_
     if not is_scheduled(job):
         return with_new_run(job, now_ms, accepts_stable=True)
     edited = copy_of(job)
-    schedules.start_run(edited, now_ms, f"{author} started it")
+    job_schedules.start_run(edited, now_ms, f"{author} started it")
     return edited
 
 

@@ -14,7 +14,7 @@ from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.scope import check_again
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import Relay, RelayBroker
-from orch_manager.relay.merge import LineMerger
+from orch_manager.relay.log_merge import LineMerger
 from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
 from orch_manager.state.image_sources import record_source
@@ -30,7 +30,7 @@ from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Stack, Task
-from orch_rpc.actions import node_call_action, task_action
+from orch_rpc.audit_wording import node_call_action, task_action
 from orch_rpc.authorization import current_call
 from orch_rpc.batching import log_batches
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable

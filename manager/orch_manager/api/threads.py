@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from orch_manager.store.store import Store
-from orch_rpc.access import Callers, category_of
 from orch_rpc.authorization import current_call
+from orch_rpc.caller_categories import Callers, category_of
 
 _Result = TypeVar("_Result")
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
 from orch_manager.state import volume_copies
 from orch_manager.state.volume_copies import CURRENT, OUT_OF_USE, REPLACED, UNUSED, known_state

@@ -10,8 +10,8 @@ from dataclasses import replace
 from orch_manager.audit.files import AuditFiles
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
-from orch_rpc.access import is_admin
 from orch_rpc.audit import AuditEntry, write_audit_line
+from orch_rpc.caller_categories import is_admin
 from orch_rpc.callers import CallerKind
 from orch_rpc.errors import Denial
 from orch_support import loggers

@@ -9,7 +9,7 @@ from orch_model.images.image_mounts import all_images, image_mounts
 from orch_model.images.references import can_pin
 from orch_proto.node_pb2 import RelayCall
 from orch_proto.specs_pb2 import ContainerSpec
-from orch_rpc.access import is_admin
+from orch_rpc.caller_categories import is_admin
 from orch_rpc.callers import Caller
 from orch_rpc.errors import Denial, PermissionDenied
 from orch_support.clock import now_unix_ms

@@ -29,7 +29,7 @@ from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
-from orch_rpc.methods import Scope, method_named
+from orch_rpc.method_access import Scope, method_named
 
 _Result = TypeVar("_Result")
 

@@ -26,7 +26,7 @@ from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAServicer
 from orch_proto.objects_pb2 import Cluster, Node, NodeState, User
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
-from orch_rpc.actions import node_action
+from orch_rpc.audit_wording import node_action
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.certificates import (

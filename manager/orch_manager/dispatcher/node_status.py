@@ -16,8 +16,8 @@ from orch_proto.objects_pb2 import (
     NodeStopReason,
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
-from orch_rpc.actions import node_action
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import node_action
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial
 

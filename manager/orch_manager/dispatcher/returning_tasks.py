@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
-from orch_manager.releases.slots import serving_service
+from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import has_lost_its_copy
 from orch_manager.store.schema import copy_of

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from orch_manager.clock import Clock
-from orch_manager.dispatcher.statuses import drop_reason
+from orch_manager.dispatcher.task_statuses import drop_reason
 from orch_manager.dispatcher.turns import TurnQuota
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, TaskStatusUpdate
 from orch_proto.objects_pb2 import NodeDescription, Task
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit

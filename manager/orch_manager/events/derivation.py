@@ -18,7 +18,7 @@ from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
 from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
-from orch_model.services import effects, moves
+from orch_model.services import effects, rebalance_moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
@@ -389,9 +389,9 @@ def _node_facts(old: Node, new: Node) -> Iterator[_Fact]:
 
 
 def _placement_facts(old: Task, new: Task) -> Iterator[_Fact]:
-    if new.move.state != old.move.state and new.move.state in (moves.LEAVING, moves.ABANDONED):
-        level, action = (CHANGE, "moving") if new.move.state == moves.LEAVING else (WARNING, "stays")
-        yield _Fact(level, action, moves.describe(new.move))
+    if new.move.state != old.move.state and new.move.state in (rebalance_moves.LEAVING, rebalance_moves.ABANDONED):
+        level, action = (CHANGE, "moving") if new.move.state == rebalance_moves.LEAVING else (WARNING, "stays")
+        yield _Fact(level, action, rebalance_moves.describe(new.move))
     if new.replaced_for and not old.replaced_for:
         yield _Fact(CHANGE, "moving", replacement_reason(new))
     if new.assigned_devices and not old.assigned_devices:

@@ -20,7 +20,7 @@ from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.authentication import caller_of
 from orch_rpc.errors import OutcomeUnknown, Unavailable, from_status, is_from_orch
-from orch_rpc.methods import Method
+from orch_rpc.method_access import Method
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected
 from orch_support import loggers

@@ -17,7 +17,7 @@ from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.leader_check import LeaderCheck
 from orch_rpc.callers import FORWARDED_CALLER_KEY
-from orch_rpc.methods import Method, ServedBy, method_at
+from orch_rpc.method_access import Method, ServedBy, method_at
 from orch_rpc.servers import Interceptor, with_behaviour
 
 _Context = Any

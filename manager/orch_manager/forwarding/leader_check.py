@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from orch_consensus.engine import EngineStatus, Role
 from orch_manager.errors import LeaderRequired, translate_errors
-from orch_manager.store.writes import observed_writes
+from orch_manager.store.write_tracking import observed_writes
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
-from orch_rpc.methods import Method
+from orch_rpc.method_access import Method
 
 _Handler = Callable[[Any, Any], Awaitable[Any]]
 #: Errors that do not depend on the stored state.

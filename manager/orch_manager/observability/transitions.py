@@ -15,8 +15,8 @@ from orch_model.nodes import node_problems, node_status
 from orch_model.services.restart import error_without_output
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Task
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial
 from orch_support import loggers

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 import grpc.aio
 
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown

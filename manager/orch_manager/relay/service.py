@@ -9,7 +9,7 @@ from typing import Any
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.build_credentials import build_credentials
-from orch_manager.relay.delivery import ImageDelivery
+from orch_manager.relay.image_delivery import ImageDelivery
 from orch_manager.relay.images_in_use import images_in_use
 from orch_manager.relay.permits import NodePermits
 from orch_manager.state.queries import name_of
@@ -26,8 +26,8 @@ from orch_proto.dispatcher_pb2 import (
 from orch_proto.dispatcher_pb2_grpc import RelayServicer
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Node
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import LOCAL_BUILD, record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial
 

@@ -1,11 +1,11 @@
 """The life of a release. docs/decisions/0097-revisions.md has the model.
 
 - `changes` takes a new spec, and `revisions` decides which revision is stable and which is the candidate.
-- `dependencies` holds a candidate back, and `slots` says which revision each slot gets meanwhile and afterwards.
+- `dependencies` holds a candidate back, and `revision_choice` says which revision each slot gets meanwhile and afterwards.
 - `first_batch` says when a candidate may spread.
 - `pauses`, `promotion` and `rollback` steer a rollout.
 - `pods` and `pod_versions` give a pod one rollout.
 - `entrances` keeps and moves routes and ports, and `retirement` removes pruned services last.
 - `stack_versions` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
-- `judge`, `requests` and `stack_outcomes` store the verdict.
+- `service_outcomes`, `http_errors` and `stack_outcomes` store the verdict.
 """

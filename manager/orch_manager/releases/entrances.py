@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from functools import cached_property
 
-from orch_manager.releases.requests import baseline_due_ms
+from orch_manager.releases.http_errors import baseline_due_ms
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
 from orch_manager.state.routes import note_last_route
@@ -151,7 +151,7 @@ class _Holder:
         self.service = service
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.entrances)
-        #: The service with whose answers this one's are compared (see `requests`).
+        #: The service with whose answers this one's are compared (see `http_errors`).
         self.giver_id = service.trial.giver_id
         self.is_leaving = is_leaving(service)
         self.has_succeeded = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED

@@ -17,9 +17,9 @@ from orch_consensus.errors import ConsensusError
 from orch_consensus.replaceable import ReplaceableEngine
 from orch_manager import engines
 from orch_manager.api.cluster import ClusterApi
-from orch_manager.api.destinations import DestinationApi
 from orch_manager.api.listing import Lister
 from orch_manager.api.nodes import NodeRules
+from orch_manager.api.notification_destinations import DestinationApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.service import ControlService
 from orch_manager.api.stacks.atomic import AtomicRollbacks
@@ -36,7 +36,7 @@ from orch_manager.ca.revocation import CertificateCheck
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.service import DispatcherService
 from orch_manager.events.reader import EventReader
 from orch_manager.events.recorder import EventRecorder
@@ -58,7 +58,7 @@ from orch_manager.notifications.notifier import Notifier
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, ObjectCollector, RaftObserver, StateCollector
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.relay.delivery import ImageDelivery
+from orch_manager.relay.image_delivery import ImageDelivery
 from orch_manager.relay.permits import NodePermits
 from orch_manager.relay.service import RelayService
 from orch_manager.route_certificates.issuer import Issuer

@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import Cluster
 from orch_rpc.authentication import caller_of
 from orch_rpc.authorization import wait_for_first_request
 from orch_rpc.errors import Unavailable
-from orch_rpc.methods import method_at
+from orch_rpc.method_access import method_at
 from orch_rpc.servers import Interceptor
 from orch_support.state_files import write_file
 

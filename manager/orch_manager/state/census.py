@@ -9,9 +9,9 @@ from typing import NamedTuple
 from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_model.services.modes import is_standalone
-from orch_model.services.runs import should_run
-from orch_model.services.slots import not_restarted
+from orch_model.services.standalone_runs import should_run
 from orch_model.services.task_counts import count_tasks, down_nodes
+from orch_model.services.vacancies import not_restarted
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Node, Service, Task
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_model.services.modes import Slot, is_job, is_scheduled
-from orch_model.services.runs import node_pin
+from orch_model.services.standalone_runs import node_pin
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
     NODE_STATE_READY,

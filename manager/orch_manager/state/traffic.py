@@ -9,8 +9,8 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from orch_manager.clock import Clock
-from orch_manager.state.answers import AnswerHistory
 from orch_manager.state.cpu_usage import CpuTable
+from orch_manager.state.request_counts import AnswerHistory
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.entrances import held_routes

@@ -49,7 +49,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import RemoveTeamRequest, SetTeamRequest, TeamChange, TeamSummary
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Volume, VolumeCopy
 from orch_proto.specs_pb2 import Team
-from orch_rpc.access import is_admin
+from orch_rpc.caller_categories import is_admin
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfDate
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from orch_manager.releases.dependencies import UNCHECKED
-from orch_manager.releases.slots import note_lost, takes_volumes
+from orch_manager.releases.revision_choice import note_lost, takes_volumes
 from orch_manager.state.logins import unconverted_logins
 from orch_manager.state.node_names import set_node_message
 from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED

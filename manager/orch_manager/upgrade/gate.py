@@ -22,7 +22,7 @@ from orch_proto.specs_pb2 import ClusterSpec
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
 from orch_rpc.authorization import wait_for_first_request
 from orch_rpc.errors import FailedPrecondition
-from orch_rpc.methods import ServedBy, method_at
+from orch_rpc.method_access import ServedBy, method_at
 from orch_rpc.servers import Interceptor, with_behaviour
 
 _CONVERSION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000

@@ -8,7 +8,7 @@ import time
 import pytest
 from google.protobuf import text_format
 
-from orch_manager.releases.slots import is_lost, note_lost
+from orch_manager.releases.revision_choice import is_lost, note_lost
 from orch_manager.state import task_states
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest

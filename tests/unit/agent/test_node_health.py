@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from orch_agent.host.health import ProcessHealth, storage_problem
+from orch_agent.host.node_problems import ProcessHealth, storage_problem
 
 
 @pytest.mark.parametrize(

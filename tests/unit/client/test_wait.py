@@ -7,7 +7,7 @@ import pytest
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.verdicts import VerdictReader
 from orch._convergence.wait import is_stuck
-from orch_manager.releases.judge import record_verdict
+from orch_manager.releases.service_outcomes import record_verdict
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.services.verdict import Evidence, judge, start_trial

@@ -16,7 +16,7 @@ from orch_docker.service_to_docker import service_spec_document
 from orch_manager.admission import validation
 from orch_manager.api.stacks.changes import field_changes
 from orch_model.access import privileges
-from orch_model.service_settings import SETTINGS, Setting
+from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
 from unit.cli.running import built
 from unit.compose.loading import load, service, service_problems

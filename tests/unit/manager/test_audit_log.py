@@ -10,7 +10,7 @@ from orch_manager.audit.log import AuditLog
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
 from orch_rpc import audit
-from orch_rpc.actions import AuditAction
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.callers import ANONYMOUS, LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import Denial, InvalidArgument, PermissionDenied
 

@@ -11,7 +11,7 @@ from orch_manager.control_loops.orchestrator import rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext
 from orch_manager.releases.changes import with_new_spec
 from orch_manager.releases.dependencies import Readiness, ServiceLookup, obstacle, restarts_with, start_waiting
-from orch_manager.releases.slots import serving_service
+from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
 from orch_model.services.modes import slot_of
 from orch_proto.objects_pb2 import Service, Task, Wait

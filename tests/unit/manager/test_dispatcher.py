@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from followers import Follower, describe
 from orch_manager.clock import IdSource
-from orch_manager.dispatcher import statuses
+from orch_manager.dispatcher import task_statuses
 from orch_manager.dispatcher.assignments import concerns_agent, split_into_messages
 from orch_manager.dispatcher.data_paths import conflict_reason
-from orch_manager.dispatcher.liveness import Liveness
+from orch_manager.dispatcher.heartbeat_deadlines import Liveness
 from orch_manager.state import task_states
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
@@ -238,7 +238,7 @@ def test_invalid_statuses_are_dropped() -> None:
     def reason(state: int, node_id: str = "a", known: Task | None = task) -> str:
         update = TaskStatusUpdate(task_id="web-1")
         update.status.state = state  # type: ignore[assignment]  # an enum's number
-        return statuses.drop_reason(known, update, node_id)
+        return task_statuses.drop_reason(known, update, node_id)
 
     assert reason(704) == ""
     assert reason(512) == ""
@@ -319,8 +319,10 @@ def fresh_id(number: int) -> str:
     return f"{number:025}"
 
 
-def taken(transaction: Transaction, batch: StatusBatch, node_id: str = "a") -> statuses.ReportResult:
-    return statuses.apply_report(transaction, node_id=node_id, replacements=batch.replacements, updates=batch.updates)
+def taken(transaction: Transaction, batch: StatusBatch, node_id: str = "a") -> task_statuses.ReportResult:
+    return task_statuses.apply_report(
+        transaction, node_id=node_id, replacements=batch.replacements, updates=batch.updates
+    )
 
 
 def transaction_on(state: State) -> Transaction:
@@ -330,7 +332,7 @@ def transaction_on(state: State) -> Transaction:
 def test_replacement_inherits_slot_and_address() -> None:
     """An adopted replacement takes over the old task's slot and address, and the old task is shut down."""
     transaction = transaction_on(world())
-    assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))) == statuses.ReportResult()
+    assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))) == task_statuses.ReportResult()
     old, created = transaction.get(Task, "web-1"), transaction.get(Task, fresh_id(1))
     assert old is not None
     assert created is not None

@@ -12,7 +12,7 @@ from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
 from orch_manager.state import task_states
 from orch_model.services import restart
-from orch_model.services.slots import not_restarted
+from orch_model.services.vacancies import not_restarted
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager.releases.requests import Comparison
-from orch_manager.state.answers import AnswerHistory, Answers
+from orch_manager.releases.http_errors import Comparison
+from orch_manager.state.request_counts import AnswerHistory, Answers
 
 #: The requests and errors of the candidate in five seconds, and those of the stable version.
 Period = tuple[int, int, int, int]

@@ -11,7 +11,7 @@ from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import additional_pool, automatic_subnet
 from orch_manager.store.tables import State, StoreReader
 from orch_manager.store.transaction import PendingState
-from orch_model.network.routes import summarize
+from orch_model.network.host_routes import summarize
 from orch_model.status.diagnosis import subnet_clashes
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, NodeDescription

@@ -11,7 +11,7 @@ import pytest
 from orch_consensus.engine import Member
 from orch_consensus.errors import ProposalOutcomeUnknown
 from orch_manager.clock import IdSource, SystemClock
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction

@@ -21,7 +21,7 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_raft.quorum import MajorityQuorum
 from orch_rpc.addresses import Address
 from orch_rpc.errors import NotFound, OrchError, OutcomeUnknown, Unavailable
-from orch_rpc.methods import METHODS
+from orch_rpc.method_access import METHODS
 
 WRITE = METHODS["/orch.v1.Control/Create"]
 READ = METHODS["/orch.v1.Control/PlanStack"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from orch_proto import ca_pb2, control_pb2, daemon_pb2, dispatcher_pb2, raft_pb2
-from orch_rpc import methods
+from orch_rpc import method_access
 
 
 def test_table_covers_every_method() -> None:
@@ -14,26 +14,26 @@ def test_table_covers_every_method() -> None:
         for service in file.DESCRIPTOR.services_by_name.values()
         for method in service.methods
     }
-    assert {path for path in methods.METHODS if path.startswith("/orch.")} == contract
-    assert len(methods._ROWS) == len(methods.METHODS)
+    assert {path for path in method_access.METHODS if path.startswith("/orch.")} == contract
+    assert len(method_access._ROWS) == len(method_access.METHODS)
 
 
 def test_writes_are_not_retried() -> None:
     """Only reads are retried when a call may already have run."""
-    for path, method in methods.METHODS.items():
+    for path, method in method_access.METHODS.items():
         if path.endswith("/IssueServerCertificate"):
             # It writes nothing, and its private key must stay on the host.
-            assert method.served_by is methods.ServedBy.HERE
+            assert method.served_by is method_access.ServedBy.HERE
         elif "/Plan" in path:
             assert not method.writes, path
         elif any(word in path for word in ("Apply", "Create", "Update", "Remove", "Scale", "Issue", "Rotate", "Exec")):
             assert method.writes, path
             assert not method.retried, path
-            assert method.served_by is not methods.ServedBy.HERE, path
+            assert method.served_by is not method_access.ServedBy.HERE, path
 
 
 def test_clients_repeat_every_list() -> None:
     """Otherwise a lost connection would be reported as a change whose outcome is unknown."""
-    for method in methods.METHODS.values():
+    for method in method_access.METHODS.values():
         if method.short_name.startswith("List"):
             assert method.retried, method.name

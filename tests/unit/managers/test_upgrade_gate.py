@@ -38,7 +38,7 @@ from orch_proto.version import VERSION
 from orch_rpc.channels import is_listening, unix_channel
 from orch_rpc.errors import from_status, rpc_errors
 from orch_rpc.identity import IdentitySource
-from orch_rpc.methods import METHODS, ServedBy
+from orch_rpc.method_access import METHODS, ServedBy
 from orch_rpc.tls import joining_channel, manager_channel
 from orch_rpc.tokens import JoinToken
 from unit.managers.manager_cluster import managers, raises_with, write

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_network.datapath.slots import assign
+from orch_network.datapath.backend_shares import assign
 
 BACKENDS = st.lists(st.integers(0, 200).map(str), unique=True, max_size=150)
 

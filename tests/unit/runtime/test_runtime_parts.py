@@ -22,7 +22,7 @@ from orch_runtime import errors, pipe_server
 from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
 from orch_runtime.pipe_server import PipeServer
-from orch_runtime.supervisor import journal
+from orch_runtime.supervisor import journald
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.log_writer import LINE_BYTES, AttachedClient, LogFile, LogPump, split_lines
 from orch_runtime.supervisor.usage import network_usage
@@ -74,7 +74,7 @@ def test_a_line_that_fills_a_terminals_pipe_stays_partial(
 ) -> None:
     """Its start is written out to make room. The kernel gives small pipes to a user who has many."""
     entries: list[bytes] = []
-    monkeypatch.setattr(journal._Sender, "add", lambda _sender, _stream, body: entries.append(body))
+    monkeypatch.setattr(journald._Sender, "add", lambda _sender, _stream, body: entries.append(body))
     loop, (terminal, program), (pipe, unused) = Loop(print), os.openpty(), os.pipe()
     fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1)
     options: dict[str, object] = {"path": str(tmp_path / "log"), "max_bytes": 1 << 20, "max_files": 1, "journal": {}}
@@ -211,15 +211,15 @@ def test_journal_follows_a_new_file(tmp_path: Path) -> None:
     """Each complete entry is read once, including across a journal rotation."""
     path = tmp_path / "exits.journal"
     path.write_text("1 10 0 1000\n2 20 -9 1001\n3 30 ")
-    journal = ExitJournal(str(path))
-    assert journal.read() == [(1, 10, 0, 1000), (2, 20, -9, 1001)]
+    journald = ExitJournal(str(path))
+    assert journald.read() == [(1, 10, 0, 1000), (2, 20, -9, 1001)]
     with path.open("a") as file:
         file.write("5 1002\n")
-    assert journal.read() == [(3, 30, 5, 1002)]
+    assert journald.read() == [(3, 30, 5, 1002)]
     (tmp_path / "new").write_text("4 40 1 1003\n")
     (tmp_path / "new").rename(path)
-    assert journal.read() == [(4, 40, 1, 1003)]
-    assert journal.read() == []
+    assert journald.read() == [(4, 40, 1, 1003)]
+    assert journald.read() == []
 
 
 def test_errors_cross_the_wire() -> None:

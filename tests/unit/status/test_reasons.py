@@ -6,7 +6,7 @@ from typing import Any
 
 from orch_gateway.web.rows import RowTables
 from orch_manager.events.derivation import _service_facts, _task_facts
-from orch_model.services import moves
+from orch_model.services import rebalance_moves
 from orch_model.status.explanation import explain
 from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
@@ -81,7 +81,7 @@ def test_a_task_names_its_devices() -> None:
 
 def test_the_page_says_why_a_moved_task_ended() -> None:
     """It did not just finish."""
-    move = {"state": moves.LEAVING, "node_name": "node-2", "reason": "node-1 has 4 replicas"}
+    move = {"state": rebalance_moves.LEAVING, "node_name": "node-2", "reason": "node-1 has 4 replicas"}
     snapshot = _snapshot(_service("web"), _task("web", types.TASK_STATE_SHUTDOWN, move=move))
     assert "rebalance moves it to node-2" in _page(snapshot)["tasks"]["t"]["reason"]
 

@@ -19,7 +19,7 @@ from orch_manager.store.errors import (
 )
 from orch_manager.store.store import _BATCH_BUDGET_S, Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.store.writes import observed_writes
+from orch_manager.store.write_tracking import observed_writes
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task
 from unit.store.conftest import StoreBench
 from unit.store.objects import create, move, service, task

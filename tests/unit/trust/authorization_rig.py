@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from orch_rpc import servers
-from orch_rpc.access import Callers
 from orch_rpc.audit import AuditEntry
 from orch_rpc.authorization import Authorization, ServerPolicy
+from orch_rpc.caller_categories import Callers
 from orch_rpc.callers import Caller
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.channels import unix_channel

@@ -14,10 +14,10 @@ from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import NodeCall, RelayCall
-from orch_rpc.access import Callers
+from orch_rpc.caller_categories import Callers
 from orch_rpc.callers import ACT_AS_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import PermissionDenied, rpc_errors
-from orch_rpc.methods import METHODS, Scope
+from orch_rpc.method_access import METHODS, Scope
 from request_fields import request_types
 from unit.trust.authorization_rig import AuthorizationHarness, with_harness
 

@@ -14,7 +14,7 @@ from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Secret, Service
 from orch_rpc.errors import Denial
-from orch_rpc.methods import METHODS, method_named
+from orch_rpc.method_access import METHODS, method_named
 from request_fields import request_types
 
 NODE = {"annotations": {"name": "node-2"}, "desired_role": "NODE_ROLE_WORKER"}

@@ -13,11 +13,11 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import ImageRemoveCall, NodeCall, VolumeListCall
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.access import Callers
+from orch_rpc.caller_categories import Callers
 from orch_rpc.callers import FORWARDED_CALLER_KEY, LOCAL, Caller, CallerKind, UserRole, act_as
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.errors import PermissionDenied, Unauthenticated, Unavailable
-from orch_rpc.methods import METHODS
+from orch_rpc.method_access import METHODS
 from unit.trust import contract
 from unit.trust.authorization_rig import AuthorizationHarness, with_harness
 from unit.trust.servers import TestCluster

@@ -9,7 +9,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.host.cdi import Catalogue
 from orch_agent.host.cdi_format import Edits
 from orch_model.devices import claim
-from orch_model.services.runs import awaits_start
+from orch_model.services.standalone_runs import awaits_start
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_START
 from orch_runtime.config import ContainerConfig

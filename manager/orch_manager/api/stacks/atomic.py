@@ -18,8 +18,8 @@ from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import AtomicRelease, Service, Stack
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import AuditEntry, record
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable

@@ -46,8 +46,8 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Service, Stack, StackVersion
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
+from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, InvalidArgument, NotFound
 from orch_support import loggers

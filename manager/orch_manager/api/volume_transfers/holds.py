@@ -30,7 +30,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.revisions import has_fallback
-from orch_model.services.runs import carry_over
+from orch_model.services.standalone_runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
 from orch_rpc.errors import FailedPrecondition, OrchError

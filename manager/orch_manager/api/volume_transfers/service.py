@@ -21,7 +21,7 @@ from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.streams import NodeEnd, TransferStreams
 from orch_manager.authorization.lookup import resolve
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
@@ -49,7 +49,7 @@ from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import ImageTransfer, RelayCall, RelayOutput, TransferredVolume, VolumeReport
 from orch_proto.objects_pb2 import Node, Task
-from orch_rpc.actions import transfer_name
+from orch_rpc.audit_wording import transfer_name
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import (
     Cancelled,

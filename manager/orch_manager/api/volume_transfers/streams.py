@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.state.volume_copies import node_name
 from orch_proto import defaults

@@ -25,9 +25,9 @@ from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.faults import tolerate
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.network import features
+from orch_model.network.host_routes import Subnet, nodes_by_route
 from orch_model.network.ingress import ingress_network, uses_ingress
 from orch_model.network.published_ports import is_interface_name
-from orch_model.network.routes import Subnet, nodes_by_route
 from orch_model.services.modes import mention, most_tasks, routes_to_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task

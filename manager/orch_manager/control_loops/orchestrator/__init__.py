@@ -4,5 +4,5 @@
 then takes the pure decisions for that kind of service, and `writes` stores them:
 
 - `slots` decides which tasks a service needs, and `rolling_update` which slots are updated next.
-- `jobs`, `schedules`, `pods` and `standalone` decide for the other kinds.
+- `jobs`, `job_schedules`, `pods` and `standalone` decide for the other kinds.
 """

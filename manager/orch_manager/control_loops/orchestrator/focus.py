@@ -28,13 +28,13 @@ from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import desired_replicas, is_eligible
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.releases.first_batch import monitored_until_ms
-from orch_manager.releases.slots import is_held
+from orch_manager.releases.revision_choice import is_held
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import JobSlot, SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone
-from orch_model.services.moves import is_moving
 from orch_model.services.pods import is_pod_release, partner_of
+from orch_model.services.rebalance_moves import is_moving
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, is_waiting

@@ -7,7 +7,7 @@ The rules are Swarm's (SwarmKit: manager/orchestrator/jobs):
 - A task that fails or loses its node is retried as the restart policy allows.
 - A job has no rolling update. An update stops the current run and starts a new one.
 
-A job with a schedule has tasks only during the runs that `schedules.py` starts.
+A job with a schedule has tasks only during the runs that `job_schedules.py` starts.
 """
 
 from __future__ import annotations

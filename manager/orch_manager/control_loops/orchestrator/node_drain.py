@@ -16,7 +16,7 @@ from orch_manager.state import task_states
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import replacement_reason
-from orch_model.services.slots import given_up_at_ms
+from orch_model.services.vacancies import given_up_at_ms
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 

@@ -8,10 +8,10 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import (
     handover,
+    job_schedules,
     jobs,
-    moves,
+    rebalance_moves,
     rolling_update,
-    schedules,
     sharers,
     slots,
     standalone,
@@ -20,8 +20,8 @@ from orch_manager.control_loops.orchestrator import (
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.turn import Turn
 from orch_manager.releases.completed_work import counts_as_server_ms, has_just_completed, may_complete
-from orch_manager.releases.judge import needs_verdict, record_verdict
-from orch_manager.releases.slots import serving_service
+from orch_manager.releases.revision_choice import serving_service
+from orch_manager.releases.service_outcomes import needs_verdict, record_verdict
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
@@ -65,7 +65,7 @@ def global_nodes(context: ServiceContext) -> set[str]:
 
 
 def _reconcile_replicated(turn: Turn) -> None:
-    if not _change_tasks(turn, moves.decide(turn.context())):
+    if not _change_tasks(turn, rebalance_moves.decide(turn.context())):
         return
     if _change_tasks(turn, slots.decide(_pod_context(turn))) and not is_waiting(turn.service):
         _advance_update(turn, *rolling_update.decide(_pod_context(turn)))
@@ -94,7 +94,7 @@ def _reconcile_job(turn: Turn) -> None:
 
 def _reconcile_scheduled_job(turn: Turn) -> None:
     timers = Decisions()
-    edited = schedules.decide(turn.context(), timers)
+    edited = job_schedules.decide(turn.context(), timers)
     turn.apply(timers)
     if edited == turn.service:
         _continue_run(turn)

@@ -30,8 +30,8 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.control_loops.orchestrator.slots import without_stable_tasks
-from orch_manager.releases.requests import baseline_due_ms
-from orch_manager.releases.slots import shares_slots
+from orch_manager.releases.http_errors import baseline_due_ms
+from orch_manager.releases.revision_choice import shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
 from orch_model.services.canary import awaits_promotion, has_canary, next_steps
@@ -45,7 +45,7 @@ from orch_model.services.releases import (
     request_failure,
 )
 from orch_model.services.revisions import belongs_to, has_fallback
-from orch_model.services.slots import is_unplaced
+from orch_model.services.vacancies import is_unplaced
 from orch_model.services.verdict import is_judged_by_requests, is_periodic
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task

@@ -24,7 +24,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
 )
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.releases.first_batch import FirstBatch
-from orch_manager.releases.slots import (
+from orch_manager.releases.revision_choice import (
     Reach,
     candidate_slots,
     is_held,

@@ -12,7 +12,7 @@ The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /
   the service's grace period.
 - A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
 - Scaling down first removes tasks that are not running, then tasks on the most crowded nodes.
-- `releases.slots.revision_for` decides which revision a new task gets, and may hold it back.
+- `releases.revision_choice.revision_for` decides which revision a new task gets, and may hold it back.
 - A global service has one slot per eligible node. Its tasks never move: they stop when the node becomes ineligible and
   are recreated when it qualifies again.
 """
@@ -38,7 +38,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
 from orch_manager.releases.first_batch import has_crashed_unchecked
-from orch_manager.releases.slots import (
+from orch_manager.releases.revision_choice import (
     is_lost,
     shares_slots,
 )
@@ -48,7 +48,7 @@ from orch_model.services import restart
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import Slot, slot_of
-from orch_model.services.moves import ARRIVING, LEAVING
+from orch_model.services.rebalance_moves import ARRIVING, LEAVING
 from orch_model.services.releases import is_paused_by_failure
 from orch_model.services.revisions import belongs_to
 from orch_proto.objects_pb2 import Task
@@ -270,7 +270,7 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
     """Keeps one live task per slot. With start-first, the old task stays until the new one takes over."""
     for live in slots.live.values():
         left = [task for task in live if task.id not in shut_down]
-        if len(left) < 2 or {task.move.state for task in left} == {LEAVING, ARRIVING}:  # see `moves`
+        if len(left) < 2 or {task.move.state for task in left} == {LEAVING, ARRIVING}:  # see `rebalance_moves`
             continue
         best, *others = sorted(left, key=lambda task: _claim_to_slot(slots, task), reverse=True)
         for other in others:

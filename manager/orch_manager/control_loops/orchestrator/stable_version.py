@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.releases.first_batch import FirstBatch
-from orch_manager.releases.slots import is_held, is_lost, is_recent, shares_slots
+from orch_manager.releases.revision_choice import is_held, is_lost, is_recent, shares_slots
 from orch_model.services.canary import canary_count, has_canary
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global

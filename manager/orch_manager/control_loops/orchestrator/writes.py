@@ -16,8 +16,8 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetMove,
 )
 from orch_manager.releases.pods import added_sharers, as_given_up, rollback_obstacle, rollout_members
+from orch_manager.releases.revision_choice import is_lost, note_lost, takes_volumes
 from orch_manager.releases.rollback import with_automatic_rollback
-from orch_manager.releases.slots import is_lost, note_lost, takes_volumes
 from orch_manager.releases.stack_outcomes import set_outcome
 from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
@@ -26,7 +26,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import has_fallback, is_waiting, without_candidate
-from orch_model.services.runs import carry_over
+from orch_model.services.standalone_runs import carry_over
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Service, Stack, Task
 from orch_proto.types_pb2 import UpdateState
 

@@ -17,7 +17,7 @@ from orch_model.images.platforms import ImagePlatform, can_run, has_variant, nor
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
 from orch_model.services.constraints import constraints_of, first_violated
-from orch_model.services.runs import awaits_start, is_pinned
+from orch_model.services.standalone_runs import awaits_start, is_pinned
 from orch_model.templates.placeholders import NodeFacts, hostname_problem, task_hostname
 from orch_model.volumes.drivers import missing_plugin
 from orch_proto import defaults

@@ -22,7 +22,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.pods import partner_of
-from orch_model.services.runs import awaits_start
+from orch_model.services.standalone_runs import awaits_start
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
 

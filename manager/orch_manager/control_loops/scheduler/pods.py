@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
+from orch_manager.control_loops.scheduler.volume_affinity import Affinities
 from orch_manager.releases.pods import revision_beside
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
@@ -18,7 +18,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import partner_of
 from orch_model.services.revisions import is_waiting, without_candidate
-from orch_model.services.runs import node_pin
+from orch_model.services.standalone_runs import node_pin
 from orch_proto.objects_pb2 import Service, Task
 
 

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from orch import UserRole
 from orch_docker.container_state import has_ended
-from orch_gateway.docker.engine.containers import standalone
+from orch_gateway.docker.engine.containers import standalone_lifecycle
 from orch_gateway.docker.engine.containers.lookup import find_container, running_container
 from orch_gateway.docker.engine.containers.processes import forward_streams, requested_keys, requested_size
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -24,7 +24,7 @@ async def attach_container(request: ApiRequest) -> web.StreamResponse:
     task = await find_container(request.backend, request.reference)
     wants_only_new_output = request.flag("stream") and not request.flag("logs")
     if wants_only_new_output and is_standalone(task) and has_ended(task):
-        task = await standalone.next_run(request.backend, task)  # docker start --attach
+        task = await standalone_lifecycle.next_run(request.backend, task)  # docker start --attach
     streams = {name: request.flag(name) for name in ("stdin", "stdout", "stderr")}
     async with AsyncExitStack() as stack:
         process = None

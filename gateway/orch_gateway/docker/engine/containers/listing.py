@@ -20,7 +20,7 @@ from orch_gateway.docker.engine.containers.lookup import find_container, find_se
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.services.runs import created_at_ms
+from orch_model.services.standalone_runs import created_at_ms
 from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME

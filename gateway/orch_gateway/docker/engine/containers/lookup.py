@@ -16,7 +16,7 @@ from orch_gateway.docker.routing import ApiRequest
 from orch_model.access.teams import starts_with_team, stated_name
 from orch_model.name_resolution import Names, best_matches, may_be_id, task_names
 from orch_model.services.modes import is_standalone
-from orch_model.services.runs import created_at_ms
+from orch_model.services.standalone_runs import created_at_ms
 from orch_model.templates.placeholders import container_id, container_key, task_name
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task

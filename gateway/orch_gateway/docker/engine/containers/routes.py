@@ -2,15 +2,24 @@
 
 from typing import Final
 
-from orch_gateway.docker.engine.containers import attach, execs, files, lifecycle, listing, logs, standalone, usage
+from orch_gateway.docker.engine.containers import (
+    attach,
+    execs,
+    files,
+    listing,
+    logs,
+    standalone_lifecycle,
+    stop_remove,
+    usage,
+)
 
 CONTAINER_ROUTES: Final = (
     *listing.ROUTES,
     *logs.ROUTES,
     *attach.ROUTES,
     *execs.ROUTES,
-    *lifecycle.ROUTES,
-    *standalone.ROUTES,
+    *stop_remove.ROUTES,
+    *standalone_lifecycle.ROUTES,
     *files.ROUTES,
     *usage.ROUTES,
 )

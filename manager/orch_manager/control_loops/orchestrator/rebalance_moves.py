@@ -8,12 +8,12 @@ from __future__ import annotations
 from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetMove
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
-from orch_manager.releases.slots import serving_service
+from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
 from orch_model.events import failure_text
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import progress_deadline_ms
-from orch_model.services.moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
+from orch_model.services.rebalance_moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.verdict import has_lasted, monitor_period_ms

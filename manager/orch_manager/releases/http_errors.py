@@ -13,8 +13,8 @@ from typing import Final
 
 from orch_manager.clock import Clock
 from orch_manager.releases.promotion import promotion_time_ms, with_canary_promoted
-from orch_manager.state.answers import AnswerHistory, Answers
 from orch_manager.state.faults import attempt, replay
+from orch_manager.state.request_counts import AnswerHistory, Answers
 from orch_manager.state.routes import ingress_nodes
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of

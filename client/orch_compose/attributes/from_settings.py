@@ -1,4 +1,4 @@
-"""The attributes under a service's ``x-orch``. They follow from the rows in `orch_model.service_settings`."""
+"""The attributes under a service's ``x-orch``. They follow from the rows in `orch_model.x_orch_settings`."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from orch_compose.schema import (
     Table,
     supported,
 )
-from orch_model.service_settings import SETTINGS, OwnParser, Setting
-from orch_model.setting_syntax import Group
+from orch_model.x_orch_settings import SETTINGS, OwnParser, Setting
+from orch_model.x_orch_syntax import Group
 
 ROUTE: Final[Table] = {
     "host": supported(note="a DNS name; `*.example.com` needs `certificate`"),

@@ -13,9 +13,9 @@ from aiohttp import web
 from orch import FailedPrecondition, InvalidArgument, NotFound, Unavailable, UserRole
 from orch_docker.container_state import exit_code, has_ended, is_running
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers import standalone
+from orch_gateway.docker.engine.containers import standalone_lifecycle
 from orch_gateway.docker.engine.containers.lookup import find_container, has_container, running_container, wait_until
-from orch_gateway.docker.engine.containers.standalone import either
+from orch_gateway.docker.engine.containers.standalone_lifecycle import either
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes
@@ -150,9 +150,11 @@ async def _await_report(backend: Backend, task: Task, condition: Callable[[Task]
 ROUTES: Final = (
     ApiRoute("POST", "/containers/{id}/pause", partial(set_paused, paused=True), UserRole.DEPLOY),
     ApiRoute("POST", "/containers/{id}/unpause", partial(set_paused, paused=False), UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/kill", either(standalone.kill, kill_container), UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/stop", either(standalone.stop, stop_container), UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/restart", either(standalone.restart, restart_container), UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/wait", either(standalone.wait, wait_container), UserRole.READ),
-    ApiRoute("DELETE", "/containers/{id}", either(standalone.remove, remove_container), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/kill", either(standalone_lifecycle.kill, kill_container), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/stop", either(standalone_lifecycle.stop, stop_container), UserRole.DEPLOY),
+    ApiRoute(
+        "POST", "/containers/{id}/restart", either(standalone_lifecycle.restart, restart_container), UserRole.DEPLOY
+    ),
+    ApiRoute("POST", "/containers/{id}/wait", either(standalone_lifecycle.wait, wait_container), UserRole.READ),
+    ApiRoute("DELETE", "/containers/{id}", either(standalone_lifecycle.remove, remove_container), UserRole.DEPLOY),
 )

@@ -1,4 +1,4 @@
-"""The kinds of value that a row of `orch_model.service_settings` can have.
+"""The kinds of value that a row of `orch_model.x_orch_settings` can have.
 
 A value is written in two ways: as YAML in a stack file, and on one line in a label or flag. A `Syntax` reads both, and
 spells a stored value for an exported file or a plan.

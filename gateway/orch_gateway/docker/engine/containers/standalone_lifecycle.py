@@ -23,7 +23,7 @@ from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.prune_filters import is_selected
 from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_standalone
-from orch_model.services.runs import created_at_ms
+from orch_model.services.standalone_runs import created_at_ms
 from orch_model.templates.placeholders import container_id, docker_id, task_name
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task

@@ -19,7 +19,7 @@ from orch_model.compatibility import is_converted
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
-from orch_model.services.slots import is_unplaced
+from orch_model.services.vacancies import is_unplaced
 from orch_model.services.verdict import Evidence, Verdict, has_lasted, judge, monitor_period_ms, start_trial
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task

@@ -23,7 +23,7 @@ from orch_model.services import restart
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.pods import partner_of
-from orch_model.services.runs import carry_over
+from orch_model.services.standalone_runs import carry_over
 from orch_model.services.task_counts import is_on_node
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate

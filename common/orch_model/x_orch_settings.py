@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from orch_model.access.task_access import API_ROLES, PREFIX_LABEL, ROLE_LABEL
 from orch_model.ingress.one_line import set_routes
 from orch_model.services.port_checks import set_port_check
-from orch_model.setting_syntax import (
+from orch_model.x_orch_syntax import (
     COUNT,
     DURATION,
     SHARE,

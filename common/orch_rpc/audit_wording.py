@@ -33,7 +33,7 @@ class AuditAction:
 
 #: Returns the stored object of a kind that a reference names, or None.
 Finder = Callable[[types.ObjectKind.ValueType, str], Any]
-#: Describes a request, or the first message of a stream. The table in `methods.py` names one for each method.
+#: Describes a request, or the first message of a stream. The table in `method_access.py` names one for each method.
 Describer = Callable[[Any, Finder], AuditAction]
 
 #: How many services the description of one request names.

@@ -14,7 +14,7 @@ from orch_manager.dispatcher.arrivals import Arrivals
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.clones import Origin
 from orch_manager.dispatcher.distribution import Distributor
-from orch_manager.dispatcher.liveness import Liveness
+from orch_manager.dispatcher.heartbeat_deadlines import Liveness
 from orch_manager.dispatcher.node_status import write_down, write_ready
 from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession

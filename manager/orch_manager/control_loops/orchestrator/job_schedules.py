@@ -12,7 +12,7 @@ from typing import Final
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
 from orch_manager.releases.dependencies import start_waiting
-from orch_manager.releases.slots import serving_service
+from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.bounds.kinds import as_duration

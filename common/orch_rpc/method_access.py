@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any, Final
 
 from orch_model.nodes import READ_ONLY_CALLS
-from orch_rpc import access, actions
-from orch_rpc.access import Callers, Variants
+from orch_rpc import audit_wording, caller_categories
+from orch_rpc.caller_categories import Callers, Variants
 
 
 class ServedBy(Enum):
@@ -49,8 +49,8 @@ class Method:
     name: str
     #: Who may call the method.
     callers: Callers
-    #: The text for the audit log (see `actions.from_template`), or a function that finds it.
-    action: str | actions.Describer
+    #: The text for the audit log (see `audit_wording.from_template`), or a function that finds it.
+    action: str | audit_wording.Describer
     served_by: ServedBy
     scope: Scope = Scope.DENIED
     _: KW_ONLY
@@ -83,10 +83,12 @@ class Method:
         """The name without its service, such as "Get"."""
         return self.name.rpartition("/")[2]
 
-    def describe(self, request: Any, find: actions.Finder = actions.find_nothing) -> actions.AuditAction:
+    def describe(
+        self, request: Any, find: audit_wording.Finder = audit_wording.find_nothing
+    ) -> audit_wording.AuditAction:
         """Describes a call by its request, or by the first message of its stream."""
         if isinstance(self.action, str):
-            return actions.from_template(self.action, request)
+            return audit_wording.from_template(self.action, request)
         return self.action(request, find)
 
 
@@ -98,7 +100,7 @@ _VIA_LEADER: Final = ServedBy.VIA_LEADER
 
 _ROWS: Final = (
     # ---- Control -------------------------------------------------------------------------------------
-    _write("Control/ApplyStack", Callers.DEPLOYERS, actions.apply, _LEADER, Scope.CHECKED),
+    _write("Control/ApplyStack", Callers.DEPLOYERS, audit_wording.apply, _LEADER, Scope.CHECKED),
     _read("Control/PlanStack", Callers.READERS, "plan [stack {0.spec.name}]", _LEADER, Scope.CHECKED, retried=True),
     _read(
         "Control/DiffStack",
@@ -109,26 +111,53 @@ _ROWS: Final = (
         retried=True,
     ),
     _write("Control/RemoveStack", Callers.DEPLOYERS, "remove [stack {0.name}]", _LEADER, Scope.CHECKED),
-    _read("Control/Get", Callers.READERS, actions.get, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True),
+    _read("Control/Get", Callers.READERS, audit_wording.get, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True),
     _read(
-        "Control/List", Callers.READERS, actions.list_objects, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True
+        "Control/List",
+        Callers.READERS,
+        audit_wording.list_objects,
+        _HERE,
+        Scope.FILTERED,
+        retried=True,
+        teams_on_worker=True,
     ),
-    _write("Control/Create", Callers.DEPLOYERS, actions.create, _LEADER, Scope.CHECKED, variants=access.CREATED_KINDS),
-    _write("Control/Update", Callers.DEPLOYERS, actions.update, _LEADER, Scope.CHECKED, variants=access.UPDATED_KINDS),
-    _write("Control/Remove", Callers.DEPLOYERS, actions.remove, _LEADER, Scope.CHECKED, variants=access.REMOVED_KINDS),
-    _write("Control/ScaleServices", Callers.DEPLOYERS, actions.scale, _LEADER, Scope.CHECKED),
-    _write("Control/Rebalance", Callers.DEPLOYERS, actions.rebalance, _LEADER, Scope.FILTERED),
-    _read("Control/PlanScale", Callers.DEPLOYERS, actions.plan_scale, _LEADER, Scope.CHECKED, retried=True),
+    _write(
+        "Control/Create",
+        Callers.DEPLOYERS,
+        audit_wording.create,
+        _LEADER,
+        Scope.CHECKED,
+        variants=caller_categories.CREATED_KINDS,
+    ),
+    _write(
+        "Control/Update",
+        Callers.DEPLOYERS,
+        audit_wording.update,
+        _LEADER,
+        Scope.CHECKED,
+        variants=caller_categories.UPDATED_KINDS,
+    ),
+    _write(
+        "Control/Remove",
+        Callers.DEPLOYERS,
+        audit_wording.remove,
+        _LEADER,
+        Scope.CHECKED,
+        variants=caller_categories.REMOVED_KINDS,
+    ),
+    _write("Control/ScaleServices", Callers.DEPLOYERS, audit_wording.scale, _LEADER, Scope.CHECKED),
+    _write("Control/Rebalance", Callers.DEPLOYERS, audit_wording.rebalance, _LEADER, Scope.FILTERED),
+    _read("Control/PlanScale", Callers.DEPLOYERS, audit_wording.plan_scale, _LEADER, Scope.CHECKED, retried=True),
     _read(
         "Control/PlanUpdate",
         Callers.DEPLOYERS,
-        actions.plan_update,
+        audit_wording.plan_update,
         _LEADER,
         Scope.CHECKED,
-        variants=access.UPDATED_KINDS,
+        variants=caller_categories.UPDATED_KINDS,
         retried=True,
     ),
-    _write("Control/SetTeam", Callers.ADMINS, actions.set_team, _LEADER),
+    _write("Control/SetTeam", Callers.ADMINS, audit_wording.set_team, _LEADER),
     _read("Control/ListTeams", Callers.READERS, "list the teams", _HERE, Scope.FILTERED, retried=True),
     _write("Control/RemoveTeam", Callers.ADMINS, "remove [team {0.name}]", _LEADER),
     _read("Control/Watch", Callers.READERS, "watch for changes", _HERE, Scope.FILTERED, teams_on_worker=True),
@@ -136,7 +165,14 @@ _ROWS: Final = (
     _read("Control/ObjectEvents", Callers.READERS, "read the events", _HERE, Scope.FILTERED),
     _read("Control/AuditLog", Callers.ADMINS, "read the audit log", _HERE, retried=True),
     # The handler writes the audit record.
-    _read("Control/ReportRefusal", Callers.PEOPLE, actions.report_refusal, _HERE, Scope.UNOWNED, teams_on_worker=True),
+    _read(
+        "Control/ReportRefusal",
+        Callers.PEOPLE,
+        audit_wording.report_refusal,
+        _HERE,
+        Scope.UNOWNED,
+        teams_on_worker=True,
+    ),
     # Fetches the leader's view itself, and falls back to the local view.
     _read(
         "Control/ClusterInfo",
@@ -150,25 +186,28 @@ _ROWS: Final = (
     # These two change nothing, but they hand out keys, so they are audited.
     _write("Control/Backup", Callers.ADMINS, "back up the cluster, keys and secrets included", _HERE),
     _write("Control/GetUnlockKey", Callers.ADMINS, "show the unlock key", _HERE, retried=True),
-    _write("Control/UnlockKey", Callers.ADMINS, actions.unlock_key, _LEADER),
-    _write("Control/Migrate", Callers.ADMINS, actions.migrate, _VIA_LEADER, outlasts_leadership=True),
+    _write("Control/UnlockKey", Callers.ADMINS, audit_wording.unlock_key, _LEADER),
+    _write("Control/Migrate", Callers.ADMINS, audit_wording.migrate, _VIA_LEADER, outlasts_leadership=True),
     _write("Control/SetLogin", Callers.ADMINS, "store the cluster's login for [registry {0.login.registry}]", _LEADER),
     _read("Control/ListLogins", Callers.READERS, "list the registry logins", _HERE, Scope.FILTERED, retried=True),
-    _write("Control/RemoveLogin", Callers.DEPLOYERS, actions.remove_login, _LEADER, Scope.CHECKED),
+    _write("Control/RemoveLogin", Callers.DEPLOYERS, audit_wording.remove_login, _LEADER, Scope.CHECKED),
     _write(
-        "Control/AddDestination", Callers.ADMINS, actions.on_destination("add", "a notification destination"), _LEADER
+        "Control/AddDestination",
+        Callers.ADMINS,
+        audit_wording.on_destination("add", "a notification destination"),
+        _LEADER,
     ),
     _read("Control/ListDestinations", Callers.ADMINS, "list the notification destinations", _LEADER, retried=True),
     _write(
         "Control/RemoveDestination",
         Callers.ADMINS,
-        actions.on_destination("remove", "a notification destination"),
+        audit_wording.on_destination("remove", "a notification destination"),
         _LEADER,
     ),
     _write(
         "Control/TestDestinations",
         Callers.ADMINS,
-        actions.on_destination("test", "the notification destinations"),
+        audit_wording.on_destination("test", "the notification destinations"),
         _VIA_LEADER,
     ),
     _read(
@@ -178,39 +217,39 @@ _ROWS: Final = (
     _write(
         "Control/CallNodes",
         Callers.READERS,
-        actions.call_nodes,
+        audit_wording.call_nodes,
         _VIA_LEADER,
         Scope.CHECKED,
-        variants=access.NODE_CALLS,
+        variants=caller_categories.NODE_CALLS,
         is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
     ),
-    _read("Control/Logs", Callers.READERS, actions.logs, _VIA_LEADER, Scope.CHECKED, teams_on_worker=True),
+    _read("Control/Logs", Callers.READERS, audit_wording.logs, _VIA_LEADER, Scope.CHECKED, teams_on_worker=True),
     # Users must be able to look around during an upgrade.
     _write(
         "Control/Exec",
         Callers.DEPLOYERS,
-        actions.enter_task,
+        audit_wording.enter_task,
         _VIA_LEADER,
         Scope.CHECKED,
-        variants=access.TASK_RELAYS,
+        variants=caller_categories.TASK_RELAYS,
         teams_on_worker=True,
         during_upgrade=True,
     ),
     _write(
         "Control/SendToNode",
         Callers.DEPLOYERS,
-        actions.send_to_node,
+        audit_wording.send_to_node,
         _VIA_LEADER,
         Scope.UNOWNED,
-        variants=access.NODE_RELAYS,
+        variants=caller_categories.NODE_RELAYS,
     ),
     _write(
         "Control/TransferVolume",
         Callers.DEPLOYERS,
-        actions.transfer_volume,
+        audit_wording.transfer_volume,
         _VIA_LEADER,
         Scope.CHECKED,
-        variants=access.VOLUME_TRANSFERS,
+        variants=caller_categories.VOLUME_TRANSFERS,
     ),
     # ---- CA ------------------------------------------------------------------------------------------
     # Every manager has the root certificate, which a joining node verifies against its token.
@@ -225,11 +264,11 @@ _ROWS: Final = (
     _write(
         "CA/IssueNodeCertificate",
         Callers.ANONYMOUS | Callers.NODES,
-        actions.node_certificate,
+        audit_wording.node_certificate,
         _LEADER,
         during_upgrade=True,
     ),
-    _write("CA/IssueUserCertificate", Callers.ADMINS, actions.add_user, _LEADER),
+    _write("CA/IssueUserCertificate", Callers.ADMINS, audit_wording.add_user, _LEADER),
     _read("CA/ListUsers", Callers.ADMINS, "list the users", _LEADER, retried=True),
     # A stolen certificate cannot wait for an upgrade.
     _write("CA/RemoveUser", Callers.ADMINS, "remove [user {0.user}]", _LEADER, during_upgrade=True),
@@ -240,10 +279,10 @@ _ROWS: Final = (
     _write(
         "CA/IssueSignInCode",
         Callers.PEOPLE,
-        actions.sign_in_code,
+        audit_wording.sign_in_code,
         _LEADER,
         Scope.UNOWNED,
-        variants=access.SIGN_IN_CODES,
+        variants=caller_categories.SIGN_IN_CODES,
         during_upgrade=True,
     ),
     # The handlers of these three also keep a user to that user's own sessions.
@@ -251,7 +290,7 @@ _ROWS: Final = (
     _read("CA/CheckSessions", Callers.PEOPLE, "check sessions of the web page", _HERE, Scope.UNOWNED, retried=True),
     _write("CA/SignOut", Callers.PEOPLE, "sign out", _LEADER, Scope.UNOWNED, during_upgrade=True),
     # Replacing a manager during an upgrade takes a token, and then Raft/Join.
-    _write("CA/JoinTokens", Callers.ADMINS, actions.join_tokens, _LEADER, during_upgrade=True),
+    _write("CA/JoinTokens", Callers.ADMINS, audit_wording.join_tokens, _LEADER, during_upgrade=True),
     _write("CA/RotateRoot", Callers.ADMINS, "rotate the root CA", _LEADER),
     _read("CA/RootStatus", Callers.READERS, "show the status of the root CA", _LEADER, Scope.UNOWNED, retried=True),
     # ---- Dispatcher ----------------------------------------------------------------------------------
@@ -270,7 +309,11 @@ _ROWS: Final = (
     _read("Raft/Stream", Callers.MANAGER, "exchange Raft messages", _HERE, without_state=True, long_lived=True),
     _read("Raft/Snapshot", Callers.MANAGER, "send a Raft snapshot", _HERE, without_state=True, long_lived=True),
     _write(
-        "Raft/Join", Callers.MANAGER, actions.on_named_node("add {} to the managers"), _VIA_LEADER, during_upgrade=True
+        "Raft/Join",
+        Callers.MANAGER,
+        audit_wording.on_named_node("add {} to the managers"),
+        _VIA_LEADER,
+        during_upgrade=True,
     ),
     _read("Raft/Probe", Callers.MANAGER, "check a manager's member ID", _HERE, without_state=True),
     # Audited, because it hands out the sealing key. The handler also checks the node's desired role.

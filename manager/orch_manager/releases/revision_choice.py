@@ -27,7 +27,7 @@ from orch_model.services.revisions import (
     is_waiting,
     without_candidate,
 )
-from orch_model.services.slots import is_unplaced
+from orch_model.services.vacancies import is_unplaced
 from orch_model.services.verdict import MAY_COMPLETE
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (

@@ -1,4 +1,4 @@
-"""The categories of callers, and who may send each kind of request. `methods.py` applies them to the methods.
+"""The categories of callers, and who may send each kind of request. `method_access.py` applies them to the methods.
 
     LOCAL      root or the orch group, over a manager's Unix socket
     MANAGER    a manager certificate
@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from orch_model.nodes import FILE_CALLS
 from orch_proto import control_pb2 as control
-from orch_rpc.actions import kind_name, transfer_name
+from orch_rpc.audit_wording import kind_name, transfer_name
 from orch_rpc.callers import Caller, CallerKind, UserRole
 
 
