@@ -240,12 +240,13 @@ class Coordinator:
         if view is not None and view.leader == leader and self._may_lead():
             with contextlib.suppress(DatastoreError):
                 # A firewall can refuse connections too, so the leader gets a chance to object.
-                is_unanswered = await self._connection.state.probe(leader, raft_id)
+                no_answer_condition = await self._connection.state.probe(leader, raft_id)
                 for _ in range(math.ceil(_MINORITY_PROBE_S / _PROBE_S)):
                     await asyncio.sleep(_PROBE_S)
                     if self._is_suspected_by_majority():
                         break
-                await self.elect(view, raft_id, self.lease.id, is_unanswered)
+                # etcd checks the condition in the transaction of the election, which fails if the leader has answered.
+                await self.elect(view, raft_id, self.lease.id, no_answer_condition)
 
     def _is_suspected_by_majority(self) -> bool:
         """Returns whether more than half of the running voters, among whom the leader counts, wait for its answer."""

@@ -171,11 +171,13 @@ class NetworkSync:
         not_ended = {
             task_id for task_id, task in assigned.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE
         }
-        alive = {*self._alive(), *filter(step_containers.is_in_use, present.get("networks", ()))}
+        # The temporary network of a doctor run or a build has the same ID as its task, so `alive` protects both.
+        alive = set(self._alive())
+        alive.update(each for each in present.get("networks", ()) if step_containers.is_in_use(each))
         for task_id in set(present.get("tasks", ())) - alive - not_ended:
             await self._send(protocol.OP_DETACH, task_id=task_id)
-        # The temporary network of a doctor run or a build has the same ID as its task.
-        for network_id in set(present.get("networks", ())) - {*alive, *self._alive()}:
+        alive.update(self._alive())  # more may have started during those requests
+        for network_id in set(present.get("networks", ())) - alive:
             if network_id not in self._assigned_objects.networks:
                 await self._send(protocol.OP_NETWORK_REMOVE, id=network_id)
 
@@ -390,10 +392,16 @@ class NetworkSync:
             group.create_task(self._confirm_changes())
 
     async def _send_changes(self) -> None:
+        """Sends changes to the network process, and then passes them on to `_confirm_changes`.
+
+        The ID of an assignment set moves from `_to_confirm` to `_flushed` once the network process has the set, and to
+        `_confirmed` once the routes have it too. A later ID replaces one that still waits.
+        """
         while True:
             await self._wake.wait()
             self._wake.clear()
-            confirm, self._to_confirm = self._to_confirm, ""
+            confirm = self._to_confirm  # a set that arrives while this one is sent waits for the next round
+            self._to_confirm = ""
             try:
                 async with self._send_lock:
                     if self._all_dirty:
@@ -406,7 +414,8 @@ class NetworkSync:
                     await self._settle_flows()
             except LinkLost:
                 continue  # The full state is resent after reconnecting.
-            self._flushed = confirm or self._flushed
+            if confirm:
+                self._flushed = confirm
             self._has_flushed.set()
             await asyncio.sleep(SEND_INTERVAL_S)
 

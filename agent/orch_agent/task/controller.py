@@ -95,6 +95,8 @@ class TaskController:
         self._existing = existing
         self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
         self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
+        #: Every task has a link, even outside a pod, and its event also announces each change by the leader.
+        self._task_or_pod_changed = self._pod.changed
         self._device_hooks = (
             DeviceHooks(task.id, context.records.directory(task.id), context.device_turn)
             if task.spec.container.device_requests
@@ -252,7 +254,7 @@ class TaskController:
 
     async def _repeat_start(self) -> bool:
         """Repeats a start that never reached the runtime's records. Returns False if the task was stopped first."""
-        await wait_until(lambda: self._should_stop() or self._pod.may_start, self._pod.changed)
+        await wait_until(lambda: self._should_stop() or self._pod.may_start, self._task_or_pod_changed)
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
@@ -290,7 +292,7 @@ class TaskController:
             return False
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         self._is_waiting = True
-        await wait_until(lambda: self._should_stop() or self._may_start(), self._pod.changed)
+        await wait_until(lambda: self._should_stop() or self._may_start(), self._task_or_pod_changed)
         # A copy may have the writable layer open, and two mounts of it would corrupt it.
         while container_key(self.task) in self._context.open_layers and not self._should_stop():
             await run_unless(self._context.open_layers.wait(container_key(self.task)), self._wait_for_stop_request())
@@ -383,7 +385,7 @@ class TaskController:
         monitor = HealthMonitor(self.task, self.tracker, self._context.runtime, self._context.records, self.connect)
         probing = asyncio.get_running_loop().create_task(monitor.run(self.prepared.health, self._mark_running))
         stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
-        limiting = asyncio.get_running_loop().create_task(self._sync_limits())
+        limiting = asyncio.get_running_loop().create_task(self._apply_changes_in_place())
         try:
             waiting: set[asyncio.Future[Any]] = {self._exit, probing, stop_requested}
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -413,10 +415,14 @@ class TaskController:
                 await self._stop()
                 raise
 
-    async def _sync_limits(self) -> None:
+    def _has_change_in_place(self) -> bool:
+        """For a standalone container, `limits_version` counts the changes of its networks too."""
+        return self.task.limits_version != self.status.limits.version
+
+    async def _apply_changes_in_place(self) -> None:
         """Applies changes to a running task's resource limits, and to a standalone container's networks."""
         while True:
-            await wait_until(lambda: self.task.limits_version != self.status.limits.version, self._pod.changed)
+            await wait_until(self._has_change_in_place, self._task_or_pod_changed)
             task = self.task
             if is_standalone(task):
                 result = await self._update_standalone(task)
@@ -454,7 +460,7 @@ class TaskController:
         return self.task.desired_state > types.TASK_STATE_RUNNING or self._pod.must_stop
 
     async def _wait_for_stop_request(self) -> None:
-        await wait_until(self._should_stop, self._pod.changed)
+        await wait_until(self._should_stop, self._task_or_pod_changed)
 
     async def _stop(self) -> None:
         """Drains connections and stops the container. Returns once it has exited."""

@@ -22,7 +22,7 @@ class PodLink:
     """What a task's partner and sharers know about it. Most tasks have neither."""
 
     def __init__(self) -> None:
-        #: Set when the task's desired state changes, or its pod does.
+        #: Set when the leader changes the task, or its pod changes.
         self.changed = asyncio.Event()
         self.partner: PodLink | None = None
         #: The sharers whose containers run, by task ID.
@@ -78,7 +78,7 @@ class PodLink:
         return self.partner.is_over or (self.partner.is_closing and self._has_started)
 
     def update(self, task: Task) -> None:
-        """Notes a new desired state."""
+        """Notes a change by the leader, such as a new desired state or new limits."""
         self.task = task
         self.changed.set()
         if task.desired_state == types.TASK_STATE_REMOVE:

@@ -129,15 +129,18 @@ class NodeTable:
                 number = port_of(key)
                 if port_words_of(key) == port_words("udp", number):
                     self._redirected_ports.add(number)
-        lost, gained = _count_ports(before), _count_ports(after)
-        before, after = dict(before), dict(after)
+        lost = _count_ports(before)
+        gained = _count_ports(after)
+        # A port is in a derived set for as long as any element of the maps uses it.
+        sets_before = {}
+        sets_after = {}
         for set_name, uses in self._port_uses.items():
             changed = lost[set_name].keys() | gained[set_name].keys()
-            before[set_name] = {port: b"" for port in changed if uses[port]}
+            sets_before[set_name] = {port: b"" for port in changed if uses[port]}
             uses.subtract(lost[set_name])
             uses.update(gained[set_name])
-            after[set_name] = {port: b"" for port in changed if uses[port]}
-        self.commit(before, after)
+            sets_after[set_name] = {port: b"" for port in changed if uses[port]}
+        self.commit({**before, **sets_before}, {**after, **sets_after})
 
     def commit(self, before: Mapping[str, dict[bytes, bytes]], after: Mapping[str, dict[bytes, bytes]]) -> None:
         """Applies a change of the desired elements to the kernel."""
@@ -224,7 +227,18 @@ class NodeTable:
     def _is_redirected(
         self, local: Collection[bytes], original: conntrack.Direction, reply: conntrack.Direction
     ) -> bool:
-        """Returns whether a UDP flow would be translated differently if it began now. ``local`` are our addresses."""
+        """Returns whether a UDP flow would be translated differently if it began now. ``local`` are our addresses.
+
+        ``original`` is the first packet before NAT, and ``reply`` is the answer that the kernel expects. Here is a
+        stale flow for each case, in the order of the code. A and B are routers.
+
+            original            reply                 what has changed since
+            A:4789 -> peer      peer -> node:4789     the nodes use 4789 for their data path
+            A:53 -> peer        peer -> node:61000    A publishes 53, and may send from it
+            peer -> node:53     A:53 -> peer          B publishes 53, and must get these packets
+            A:53 -> peer        peer -> node:53       B publishes 53, and must get these replies
+            peer -> node:53     A:53 -> peer          nobody publishes 53
+        """
         uses_data_path_port = port_words("udp", reply.port) in self._sets[NODE_DATA_PATH_PORTS]
         if uses_data_path_port and is_uplink_address(original.source):
             return True  # a task sent from this port before the nodes used it

@@ -243,7 +243,11 @@ class Supervisor:
             self._abort(container, error)
 
     def _commit(self, container: Container, request: bytes, *, start: bool) -> None:
-        """Commits the container by writing its state file, then releases the child if `start` is set."""
+        """Commits the container by writing its state file, then releases the child if `start` is set.
+
+        The file gets the status that the container is about to have, which a restarted supervisor must find. In memory
+        it stays CREATING until the child has got there (see `on_child_update`).
+        """
         if not start:
             assert container.child is not None
             self.store.put(names.CONTROL_PREFIX + container.id, [container.child.channel.fileno()])
@@ -324,6 +328,7 @@ class Supervisor:
         if container.status != names.STATUS_CREATED or container.child is None:
             raise WrongState(f"container {container.id} is {container.status}; only a created one can be started")
         container.started_at_unix_ms = unix_ms()
+        # As in `_commit`, only the file says RUNNING until the child has executed the program.
         container.status = names.STATUS_RUNNING
         try:
             container.save()

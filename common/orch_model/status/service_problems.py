@@ -93,7 +93,10 @@ def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[Clus
         if found[name] and _topic(found[name][-1]) == "update":
             pods.setdefault(owner, []).append(found[name][-1])
     for owner, pauses in pods.items():
-        first = min(pauses, key=lambda each: (not each.caused_by, each.name != owner))
+        # A pause with a known cause explains the others best. Among equals, the owner's stands for the pod.
+        candidates = [each for each in pauses if each.caused_by] or pauses
+        of_owner = [each for each in candidates if each.name == owner]
+        first = of_owner[0] if of_owner else candidates[0]
         for pause in pauses:
             if pause is not first and not pause.caused_by:
                 found[pause.name][-1] = replace(pause, caused_by=first.caused_by or first.key)
@@ -163,7 +166,8 @@ class _Check:
             # The stable revision of a global service may have more nodes than its candidate.
             wanted = max(self._desired, running) if is_global(self.service) else self._desired
             summary += f" ({running} of {counted(wanted, 'replica')} running)"
-            if self._desired and self._unsteady.issuperset(self._running):  # no replica serves
+            has_steady_task = any(task_id not in self._unsteady for task_id in self._running)
+            if self._desired and not has_steady_task:
                 severity = Severity.CRITICAL
         return ClusterProblem(
             key=f"{kind}/{self.name}/{finding.topic}",

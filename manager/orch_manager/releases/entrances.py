@@ -11,6 +11,14 @@ Between the services of a stack, a deploy begins a move (`move_entrances`), and 
 - Several services can *hold* an entrance, by declaring or listing it. Exactly one serves it, and the others stand by.
 - The *successor*, which declares it, gets it once all its tasks work. It returns to a *giver* if that rollout fails.
 - The givers let go when the successor has succeeded, or when a deploy leaves the entrance out.
+
+For example, a deploy moves a route from `web` to `site`:
+
+    when                     `web` (giver) lists it as   `site` (successor) lists it as   requests go to
+    after the deploy         given                       standby                          web
+    all tasks of site work   given, standby              -                                site
+    then, if site fails      given                       standby                          web
+    or, if site succeeds     -                           -                                site
 """
 
 from __future__ import annotations
@@ -85,22 +93,30 @@ def _store(service: Service, entrances: dict[_Key, Entrance]) -> None:
 
 
 def keep_entrances(edited: Service, service: Service) -> None:
-    """Makes `edited`, which is `service` with another spec, keep what the tasks of its previous revision serve."""
+    """Makes `edited`, which is `service` with another spec, keep what the tasks of its previous revision serve.
+
+    For example, an update replaces port 80 with 81. The service then declares 81, and lists 80 until the rollout ends.
+    If a rollback declares 80 again before that, the port has never closed.
+    """
     declared = _declared(service, edited.spec)
     listed = _by_key(service.entrances)
     kept = {key: each for key, each in listed.items() if _is_moving(each, is_declared=key in declared)}
     if edited.update_status.state in UNFINISHED:
         served = _served(service)
-        for key, each in _not_replaced(_declared(service, edited.previous.spec), declared, service.id).items():
+        dropped = _not_replaced(_declared(service, edited.previous.spec), declared, service.id)
+        for key, each in dropped.items():
             # A change that replaces no task applies at once, unless the entrance is already kept for a rollout.
             is_removed_in_place = edited.spec_version == service.spec_version and key not in listed
             # One that the service no longer serves may have another owner by now.
             if key in served and not is_removed_in_place:
                 kept.setdefault(key, Entrance(route=served[key].route) if each.HasField("route") else each)
     _store(edited, kept)
-
-    # A kept port that is declared again keeps its number, and does not close until the allocator has run.
     returned = {key: each for key, each in listed.items() if key in declared and not each.is_standby}
+    _keep_ports_open(edited, service, returned)
+
+
+def _keep_ports_open(edited: Service, service: Service, returned: dict[_Key, Entrance]) -> None:
+    """Allocates the kept ports that are declared again, which would otherwise close until the allocator has run."""
     if ports_among(returned.values()):
         allocated = _entrances((), service.endpoint.ports) | returned
         del edited.endpoint.ports[:]
@@ -119,8 +135,11 @@ def _not_replaced(old: dict[_Key, Entrance], new: dict[_Key, Entrance], service_
             leaves_routing_mesh = _can_move(each) and not _can_move(new[key])
             if leaves_routing_mesh:
                 remaining[key] = each
-        elif not any(published.clashes(host_port_of(each.port))):
-            remaining[key] = each
+        else:
+            # Different keys can claim the same port, such as 80 on one address and 80 on all addresses.
+            is_port_taken = any(published.clashes(host_port_of(each.port)))
+            if not is_port_taken:
+                remaining[key] = each
     return remaining
 
 
@@ -200,10 +219,19 @@ class _Holder:
         return key in self.listed and self.listed[key].is_standby
 
     def rank(self, key: _Key) -> tuple[bool, ...]:
-        """Orders the givers of an entrance. There are several if a deploy has replaced an earlier successor."""
+        """Orders the givers of an entrance. The highest serves it, and each criterion breaks the ties of those above.
+
+        There are several givers if a deploy has replaced an earlier successor.
+        """
         is_given = key in self.listed and self.listed[key].is_given
         has_worked = self.service.HasField("stable_revision")
-        return not self.service.pending_delete, self.can_answer, is_given, has_worked, not self.stands_by(key)
+        return (
+            not self.service.pending_delete,  # its tasks will stay
+            self.can_answer,  # requests would not fail
+            is_given,  # it holds the entrance for this move
+            has_worked,  # unlike a successor that never succeeded
+            not self.stands_by(key),  # among equals, the entrance stays where it is
+        )
 
     def entry(self, key: _Key) -> Entrance:
         """Returns the editable record of an entrance, and lists it first if necessary."""
@@ -252,7 +280,7 @@ def _server(key: _Key, successor: _Holder | None, givers: Sequence[_Holder]) -> 
 
 
 def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
-    """Records in each holder of an entrance whether it serves, stands by or lets go."""
+    """Records in each holder of an entrance whether it serves, stands by or lets go. See the example at the top."""
     successor = next((each for each in holders if key in each.declared and not each.is_leaving), None)
     givers = [each for each in holders if each is not successor]
     server = _server(key, successor, givers)
@@ -265,8 +293,12 @@ def _assign(key: _Key, holders: Sequence[_Holder]) -> None:
             entry = giver.entry(key)
             entry.is_standby = giver is not server
             entry.is_given |= successor is not None
-    if successor is None:
-        return
+    if successor is not None:
+        _assign_successor(key, successor, server)
+
+
+def _assign_successor(key: _Key, successor: _Holder, server: _Holder | None) -> None:
+    """Makes a successor stand by while a giver serves, and ends that when its turn has come."""
     if server is not None and server is not successor:
         successor.entry(key).is_standby = True
         # A new service has no stable revision to compare its answers with, so it is compared with its first giver.

@@ -55,9 +55,9 @@ async def test_a_leader_that_answers_a_probe_stays(cluster: EtcdCluster) -> None
     async with cluster.direct() as state:
         leader = await elect(state, 1)
         view, candidate = await state.view(), Leader(2, leader.term + 1, leader.lease_id)
-        is_unanswered = await state.probe(leader, 2)
+        no_answer_condition = await state.probe(leader, 2)
         await state.answer_probes()
-        await state.elect(view, candidate, is_unanswered)
+        await state.elect(view, candidate, no_answer_condition)
         assert (await state.view()).leader == leader
         await state.elect(view, candidate, await state.probe(leader, 2))
         assert (await state.view()).leader == candidate

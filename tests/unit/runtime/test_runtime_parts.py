@@ -211,15 +211,15 @@ def test_journal_follows_a_new_file(tmp_path: Path) -> None:
     """Each complete entry is read once, including across a journal rotation."""
     path = tmp_path / "exits.journal"
     path.write_text("1 10 0 1000\n2 20 -9 1001\n3 30 ")
-    journald = ExitJournal(str(path))
-    assert journald.read() == [(1, 10, 0, 1000), (2, 20, -9, 1001)]
+    journal = ExitJournal(str(path))
+    assert journal.read() == [(1, 10, 0, 1000), (2, 20, -9, 1001)]
     with path.open("a") as file:
         file.write("5 1002\n")
-    assert journald.read() == [(3, 30, 5, 1002)]
+    assert journal.read() == [(3, 30, 5, 1002)]
     (tmp_path / "new").write_text("4 40 1 1003\n")
     (tmp_path / "new").rename(path)
-    assert journald.read() == [(4, 40, 1, 1003)]
-    assert journald.read() == []
+    assert journal.read() == [(4, 40, 1, 1003)]
+    assert journal.read() == []
 
 
 def test_errors_cross_the_wire() -> None:

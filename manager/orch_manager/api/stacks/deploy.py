@@ -108,8 +108,8 @@ class DeploymentPlanner:
         self._now_ms = now_ms
         self._restored = restored
         self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
-        #: Services that are written although their spec stays the same.
-        self._resumed: list[Service] = []
+        #: Services that are written although their spec stays the same, such as for a new run or a resumed update.
+        self._same_spec_updates: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
         self._stack = self._current_stack()
@@ -139,29 +139,33 @@ class DeploymentPlanner:
         if not self._team:
             changes = [(write.spec, write.current) for write in writes]
             self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
-        members = [Member(write.spec, write.current) for write in writes]
-        members += number_pods(self._reader, members, self._context().pruned)
-        for write in members:
-            if self._is_restored_work(write.spec, write.current) and not self._request.rollback.run_jobs:
-                self._restore_as_completed(write.spec, write.current)
-            else:
-                self._service(write.spec, write.current)
-        if self._restored is not None:
-            for item in (*self._result.creates, *self._result.updates, *self._resumed):
-                if isinstance(item, Service):
-                    note_restored_release(item, has_run=version_has_run(self._restored))
-        if self._replaced:
-            self._adopt_counts()
+        self._deploy_services(writes)
         self._handle_undeclared()
         self._write_stack()
-        # Added last because resuming changes no spec and must not create a stack version.
-        self._result.updates += self._resumed
+        # Added after the stack is written, because they must not create a version of it.
+        self._result.updates += self._same_spec_updates
         written = (*self._result.creates, *self._result.updates)
         self._result.updates += move_entrances(self._reader, self._result.stack_id, written, self._now_ms)
         for item in (*self._result.creates, *self._result.updates):
             if isinstance(item, Service) and is_job(item):
                 item.deploy_request_id = self._request.request_id
         return self._result
+
+    def _deploy_services(self, writes: list[ServiceWrite]) -> None:
+        """Creates, changes or keeps each admitted service, and the other members of its pod."""
+        members = [Member(write.spec, write.current) for write in writes]
+        members += number_pods(self._reader, members, self._context().pruned)
+        for member in members:
+            if self._is_restored_work(member.spec, member.current) and not self._request.rollback.run_jobs:
+                self._restore_as_completed(member.spec, member.current)
+            else:
+                self._service(member.spec, member.current)
+        if self._restored is not None:
+            for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
+                if isinstance(item, Service):
+                    note_restored_release(item, has_run=version_has_run(self._restored))
+        if self._replaced:
+            self._adopt_counts()
 
     def _adopt_counts(self) -> None:
         """Makes the changed replica counts part of this release, so that its rollback restores the earlier ones."""
@@ -291,21 +295,21 @@ class DeploymentPlanner:
         """Deploys an unchanged spec, which still runs a job again and retries what has failed."""
         if self._needs_new_run(current):
             edited = with_new_run(current, self._now_ms)
-            self._resumed.append(edited)
+            self._same_spec_updates.append(edited)
             change = FieldChange(
                 path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
             )
             self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
         elif is_paused_by_failure(current):
             edited, change = with_update_resumed(current, self._now_ms)
-            self._resumed.append(edited)
+            self._same_spec_updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
         elif self._restored and current.update_status.state in _AFTER_ROLLBACK:
             # What the service did on its own is now the desired state, and no longer a failure.
             edited = copy_of(current)
             edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
             self._review(edited)
-            self._resumed.append(edited)
+            self._same_spec_updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         else:
             restarted = copy_of(current)
@@ -313,8 +317,10 @@ class DeploymentPlanner:
                 # Restart the wait, because this deploy may have changed the dependencies.
                 start_waiting(restarted, self._now_ms)
             self._review(restarted)
-            if restarted != current or (self._restored and has_fallback(current)):
-                self._resumed.append(restarted)
+            # `note_restored_release` must see such a service, to stop it from falling back to the abandoned revision.
+            restores_candidate = self._restored is not None and has_fallback(current)
+            if restarted != current or restores_candidate:
+                self._same_spec_updates.append(restarted)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
 
     def _create_service(self, spec: ServiceSpec) -> Service:
@@ -370,7 +376,7 @@ class DeploymentPlanner:
             if current.outcome != RELEASE_OUTCOME_SUCCEEDED and not is_working:
                 skip_run(edited, self._now_ms)
             if edited != current:
-                self._resumed.append(edited)
+                self._same_spec_updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         self._result.changes[-1].remark = NOT_RUN
 

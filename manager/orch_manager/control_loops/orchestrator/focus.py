@@ -55,7 +55,11 @@ class _Group(enum.Enum):
 
     #: Not at rest, so every decision looks at it.
     CHANGED = enum.auto()
-    #: It waits for its turn in an update, or for its task to come up and last. In a job, it runs.
+    #: At rest, but not done yet. What remains depends on the service:
+    #:
+    #: - during an update, its outdated task must be replaced;
+    #: - outside an update, its task must come up and last;
+    #: - in a job, its task must complete.
     QUEUED = enum.auto()
     #: It works, and an update has nothing to do there. In a job, it has completed.
     DONE = enum.auto()
@@ -187,22 +191,34 @@ class Focus:
         service = narrowed.service
         state = service.update_status.state
         live = _live(narrowed.tasks)
-        occupied = {task.slot for task in narrowed.tasks if task.desired_state < task_states.REMOVE}
-        if not is_global(service) and len(occupied) + len(narrowed.resting) > desired_replicas(service):
-            return False  # scaling down compares all slots
-        has_old_placement = any(task.spec.placement != service.spec.task.placement for task in live)
-        if has_old_placement and service.spec.task.placement.max_replicas_per_node:
-            return False  # so does a new limit on the replicas per node
+        if _may_have_surplus(narrowed, live):
+            return False  # the choice of the tasks to stop compares all slots
         if has_canary(service):
             # With fewer slots, the canaries may run in addition to them, which splits the service (`stable_version`).
             return is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in UNFINISHED:
             return bool(self._queued) or state in PAUSED  # otherwise the update may be complete
+        return self._is_enough_outside_update(service, live)
+
+    def _is_enough_outside_update(self, service: Service, live: Sequence[Task]) -> bool:
         has_outdated = any(task.spec_version != service.spec_version or task_states.limits_error(task) for task in live)
-        if has_old_placement or has_outdated:
+        if has_outdated or _has_old_placement(service, live):
             return False  # `rolling_update` replaces such tasks outside an update too, and measures all slots for that
-        is_only_starting = not self._changed and not state
+        is_only_starting = not self._changed and not service.update_status.state
         return bool(self._done) or is_only_starting  # otherwise it may matter whether any queued slot serves
+
+
+def _may_have_surplus(narrowed: ServiceContext, live: Sequence[Task]) -> bool:
+    """Returns whether a service scales down, or may have a new limit on its replicas per node."""
+    service = narrowed.service
+    occupied = {task.slot for task in narrowed.tasks if task.desired_state < task_states.REMOVE}
+    if not is_global(service) and len(occupied) + len(narrowed.resting) > desired_replicas(service):
+        return True
+    return bool(service.spec.task.placement.max_replicas_per_node) and _has_old_placement(service, live)
+
+
+def _has_old_placement(service: Service, tasks: Sequence[Task]) -> bool:
+    return any(task.spec.placement != service.spec.task.placement for task in tasks)
 
 
 def _one_of(slots: set[Slot], tasks_of: _TasksOf) -> _Sample:
