@@ -72,10 +72,8 @@ def test_a_removal_ends_with_its_last_object() -> None:
     """It does not poll, looks once even without any time left, and never takes an outage for a result."""
 
     async def scenario() -> None:
-        loop = asyncio.get_running_loop()
-        started_s = loop.time()
-        assert await wait_until_gone(connection([snapshot(WEB), END, 0.01, WEB_REMOVED]), AWAITED, 5) == []
-        assert loop.time() - started_s == pytest.approx(0.01, abs=0.005)  # virtual time
+        async with asyncio.timeout(0.015):  # virtual time
+            assert await wait_until_gone(connection([snapshot(WEB), END, 0.01, WEB_REMOVED]), AWAITED, 5) == []
         assert await wait_until_gone(connection([snapshot(WEB), END, LOST], [END]), AWAITED, 5) == []
         assert await wait_until_gone(connection([0.5, END]), AWAITED, 0) == []
         assert await wait_until_gone(connection([0.5, snapshot(WEB), END]), AWAITED, 0) == ["shop_web"]

@@ -55,5 +55,4 @@ def test_python_is_started_in_known_places() -> None:
         "cli/orch_playground/tools.py",
         "common/orch_support/interpreter.py",
         "gateway/orch_gateway/web/stack_files.py",
-        "manager/orch_manager/children.py",
     }
