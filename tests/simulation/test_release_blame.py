@@ -93,6 +93,7 @@ def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
             await asyncio.sleep(10)
             assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_ROLLED_BACK
             assert [each.command for each in problems(cluster).values()] == ["orch stack rollback shop"]
+            assert [(each.rolls_back, each.stack) for each in problems(cluster).values()] == [("stack", "shop")]
             assert (await client(cluster).stacks.rollback("shop")).restored_version == 1
             await asyncio.sleep(10)
             assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_SUCCEEDED

@@ -49,8 +49,8 @@ class ClusterProblem:
     stack: str = ""
     #: The ID of the task that `cause` and `output` are about, if any.
     task_id: str = ""
-    #: Whether `command` is a rollback.
-    suggests_rollback: bool = field(default=False, kw_only=True)
+    #: What `command` rolls back: "service", "stack", or "" if it is not a rollback.
+    rolls_back: str = field(default="", kw_only=True)
 
 
 def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterProblem], bool]) -> list[ClusterProblem]:

@@ -237,7 +237,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 f"{version.author or 'somebody'} deployed it, and {cause.name} does not work",
                 f"Correct the stack file and deploy it again, or return to version {earlier.number}.",
                 f"orch stack rollback {quote(name)}",
-                suggests_rollback=True,
+                rolls_back="stack",
                 since_unix_ms=version.deployed_at_unix_ms,
                 caused_by=cause.key,
                 stack=name,

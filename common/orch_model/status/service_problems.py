@@ -178,7 +178,7 @@ class _Check:
             cause=finding.cause,
             advice=finding.advice,
             command=finding.command or f"orch explain {quote(self.name)}",
-            suggests_rollback=finding.suggests_rollback,
+            rolls_back=finding.rolls_back,
             output=self._snapshot.last_output(finding.task) if finding.task else "",
             since_unix_ms=finding.since_unix_ms,
             caused_by=finding.caused_by,
@@ -442,7 +442,7 @@ class _Check:
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))
         if cause.caused_by and _topic(cause) == "dependency":  # a chain may be too long to nest
-            finding = replace(finding, command=cause.command, suggests_rollback=cause.suggests_rollback)
+            finding = replace(finding, command=cause.command, rolls_back=cause.rolls_back)
             return self._problem(replace(finding, caused_by=cause.caused_by))
         return self._problem(replace(finding, command=f"orch explain {quote(cause.name)}", caused_by=cause.key))
 

@@ -42,8 +42,8 @@ class Finding:
     task: Task | None = None
     since_unix_ms: int = 0
     caused_by: str = ""
-    #: Whether `command` is a rollback.
-    suggests_rollback: bool = False
+    #: What `command` rolls back: "service", "stack", or "" if it is not a rollback.
+    rolls_back: str = ""
 
 
 def _name(service: Service) -> str:
@@ -239,9 +239,9 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     advice = "Continue it when you are ready."
     command = f"orch service resume {_name(service)}"
     has_failed = bool(caused_by) or is_paused_by_failure(service)
-    suggests_rollback = has_failed and is_update and can_roll_back(service)
+    should_roll_back = has_failed and is_update and can_roll_back(service)
     # After a failure, resuming would spread it, so that command moves into the advice.
-    if suggests_rollback:
+    if should_roll_back:
         advice = f"Roll back, or deploy a corrected version. `{command}` continues despite the failure."
         command = f"orch service rollback {_name(service)}"
     elif caused_by:
@@ -256,7 +256,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
         Severity.WARNING,
         since_unix_ms=status.started_at_unix_ms,
         caused_by=caused_by,
-        suggests_rollback=suggests_rollback,
+        rolls_back="service" if should_roll_back else "",
     )
 
 
@@ -271,7 +271,7 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
         f"orch stack rollback {stack}" if stack else "",
         since_unix_ms=service.wait.since_unix_ms,
         caused_by=caused_by,
-        suggests_rollback=bool(stack),
+        rolls_back="stack" if stack else "",
     )
 
 
@@ -284,7 +284,7 @@ def failing_requests(service: Service) -> Finding:
         request_failure(service),
         "Roll back, or deploy a corrected version.",
         f"orch stack rollback {stack}" if service.trial.giver_id else f"orch service rollback {_name(service)}",
-        suggests_rollback=True,
+        rolls_back="stack" if service.trial.giver_id else "service",
         since_unix_ms=service.update_status.started_at_unix_ms,
     )
 

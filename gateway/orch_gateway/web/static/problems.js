@@ -30,11 +30,11 @@ export function underCauses(problems) {
 
 /** The button that undoes the deploy behind a problem, if its command is a rollback. */
 function RollBack({ problem }) {
-  if (!problem.suggests_rollback) return null;
-  if (problem.kind === "service") {
+  if (!problem.rolls_back) return null;
+  if (problem.rolls_back === "service") {
     return html`<${ActionButton} action="rollback-service" name=${problem.name} label="Roll back" />`;
   }
-  const stack = named(stacks, problem.name);
+  const stack = named(stacks, problem.stack);
   return stack && html`<${RollBackStack} stack=${stack} />`;
 }
 
