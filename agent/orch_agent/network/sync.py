@@ -375,7 +375,9 @@ class NetworkSync:
             self._services.compare(network_id, {})
             for service_id in {port.service_id for port in self.published() if port.network_id == network_id}:
                 requests.extend(self._start(*request) for request in self._port_requests(service_id))
-        # A removed network is kept until no service publishes ports through it.
+        # The network process refuses to remove a network that still has published ports, so an earlier removal may have
+        # failed. It is repeated for the removed services' networks that are no longer assigned. If a network is already
+        # gone, that has no effect.
         kept_for_ports = {
             attachment.network_id for old in delta.services_removed.values() for attachment in old.networks
         }

@@ -394,7 +394,9 @@ class TaskController:
             elif probing in done:
                 failure = probing.result()
                 self._pod.close()
-                for sharer_id in list(self._pod.running):  # its tunnel may be down already
+                # This unhealthy task may be a VPN client whose connection is down. Its sharers get no grace period,
+                # because their traffic could bypass the VPN meanwhile.
+                for sharer_id in list(self._pod.running):
                     await send_signal(self._context.runtime, sharer_id, signal.SIGKILL)
                 await self._stop()
                 raise failure
@@ -491,12 +493,17 @@ class TaskController:
     # ---- states ------------------------------------------------------------------------------------
 
     def _mark_running(self, message: str) -> None:
+        """Notes that the container is up, which lets its sharers start. The task is RUNNING only once they run too.
+
+        Otherwise a pod would get traffic before all its members work. A task without sharers is RUNNING at once.
+        """
         awaited = self._pod.up(self.status.container.pid, partial(self._mark_pod_running, message))
         if awaited and self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.set_message(f"starting: waiting for {', '.join(awaited)} in its pod", is_warning=True)
             self.tracker.report()
 
     def _mark_pod_running(self, message: str) -> None:
+        """Reports RUNNING, now that no sharer is awaited. If this task is a sharer, its partner stops awaiting it."""
         self._pod.release_partner()
         if self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.advance(types.TASK_STATE_RUNNING, message, self.tracker.notice())

@@ -252,7 +252,9 @@ class NodeTable:
             return reply.source != router
         if router := self._router_of(reply, local):
             # The port's previous user sent first, so its peer's datagrams are replies.
-            was_remapped = original.source in local and got_another_port  # by the kernel, after a collision
+            # But a flow of the host stays if the kernel moved it to this port because its own was taken. A task can
+            # provoke that collision and then publish the port, and would get the host's replies if the flow ended.
+            was_remapped = original.source in local and got_another_port
             return original.source != router and not was_remapped
         # The port is not published, so the flow must not be translated to a router any more.
         return reply.source != original.destination and is_uplink_address(reply.source)

@@ -374,7 +374,8 @@ class Supervisor:
         """Records the exit of a container. `status` is the exit code, -N for signal N, or None if unknown."""
         if container.status == names.STATUS_EXITED:
             return
-        self.kill_sharers(container.id)  # first of all: their traffic may have lost its tunnel
+        # This comes first: if the container was a VPN client, those that share its network now bypass the VPN.
+        self.kill_sharers(container.id)
         if container.child is not None:
             container.child.read()
             self.on_child_update(container)

@@ -312,8 +312,11 @@ class _Check:
         return self._slow(task)
 
     def _awaited_node_problem(self, task: Task) -> str:
-        """Returns the problem of a node that a pending task waits for. That node must be known to suit the service."""
+        """Returns the problem of a node that a pending task waits for, or an empty string."""
         unready = service_wording.unready_node_ids(task)
+        # The scheduler records only its first objection to a node, and checks readiness first. So an unready node may
+        # be unsuitable anyway, for example by a constraint. It is blamed only if it has the task's volume, if all nodes
+        # are unready, or if the service has had a task there.
         has_volume = any(each.volume for each in task.refusals)
         is_only_choice = has_volume or all(each.filter == "ready" for each in task.refusals)
         if unready and not is_only_choice:

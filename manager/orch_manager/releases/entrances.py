@@ -109,6 +109,8 @@ def keep_entrances(edited: Service, service: Service) -> None:
             is_removed_in_place = edited.spec_version == service.spec_version and key not in listed
             # One that the service no longer serves may have another owner by now.
             if key in served and not is_removed_in_place:
+                # A route's settings, such as its certificate, change in place, so the served ones are the latest. A
+                # port must lead to the old tasks, and the served one may have a candidate's target or host mode.
                 kept.setdefault(key, Entrance(route=served[key].route) if each.HasField("route") else each)
     _store(edited, kept)
     returned = {key: each for key, each in listed.items() if key in declared and not each.is_standby}

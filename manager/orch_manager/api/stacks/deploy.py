@@ -369,7 +369,9 @@ class DeploymentPlanner:
         else:
             edited = copy_of(current)
             edited.ClearField("update_status")
-            # The abandoned release may have started a run. A first attempt may finish, but no other begins.
+            # A rollback runs no job, but the abandoned release may have started a run with this same spec. That run may
+            # finish if it has had no trouble (`trial.cause`). One that still waits, has crashed or has no node is
+            # marked as completed, so that it gets no further task.
             is_working = current.outcome == RELEASE_OUTCOME_IN_PROGRESS and not (
                 is_waiting(current) or current.trial.cause
             )

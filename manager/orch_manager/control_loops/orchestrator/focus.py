@@ -194,7 +194,9 @@ class Focus:
         if _may_have_surplus(narrowed, live):
             return False  # the choice of the tasks to stop compares all slots
         if has_canary(service):
-            # With fewer slots, the canaries may run in addition to them, which splits the service (`stable_version`).
+            # The queued slots run the stable revision, and need no decision only while the rollout is held. If they
+            # outnumber the canaries, those just take over some slots. Otherwise the canaries may run in addition, and
+            # `stable_version.split` needs all tasks to reconcile the two revisions apart.
             return is_held(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in UNFINISHED:
             return bool(self._queued) or state in PAUSED  # otherwise the update may be complete
@@ -204,8 +206,11 @@ class Focus:
         has_outdated = any(task.spec_version != service.spec_version or task_states.limits_error(task) for task in live)
         if has_outdated or _has_old_placement(service, live):
             return False  # `rolling_update` replaces such tasks outside an update too, and measures all slots for that
+        # A decision about a changed slot may ask whether another one serves, as `handover` does before the last task
+        # leaves its node. A done slot in the sample answers that. Without one, the only slot that serves may be a
+        # queued one that is left out. That is harmless in a new service whose tasks all just need time.
         is_only_starting = not self._changed and not service.update_status.state
-        return bool(self._done) or is_only_starting  # otherwise it may matter whether any queued slot serves
+        return bool(self._done) or is_only_starting
 
 
 def _may_have_surplus(narrowed: ServiceContext, live: Sequence[Task]) -> bool:
