@@ -33,6 +33,7 @@ async def test_a_quota_fits_both_versions_of_an_update(cluster: SimulatedCluster
         web = service("web", 2)
         web.task.resources.limits.memory_bytes = old_limit
         await deploy(cluster, web)
+        await asyncio.sleep(10)  # The pruned database goes once a heartbeat has confirmed the release.
         web.task.container.image, web.canary.replicas = "web:2", 1
         web.task.resources.limits.memory_bytes = 64 * MIB
         await cluster.apply(stack(web))
