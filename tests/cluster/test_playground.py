@@ -251,15 +251,23 @@ def test_only_power_loss_drops_unsynced_data(healthy_hosts: Playground, signal_n
     layout = healthy_hosts.node_layout(2)
     if not Path("/dev/loop-control").exists():
         pytest.skip("this host has no loop devices")
-    path = layout.state_dir / f"unsynced-{signal_name}-{held_open}"
-    with path.open("wb", buffering=0) as file:
-        file.write(b"data")
-        if not held_open:
-            file.close()
-        subprocess.run(["sync", layout.state_dir], check=True)
-        healthy_hosts.playground("kill", "2", "--signal", signal_name)
-        healthy_hosts.start(2)
-    assert path.read_bytes() == (b"data" if signal_name == "TERM" else b"")
+
+    def content_after_restart(attempt: int) -> bytes:
+        path = layout.state_dir / f"unsynced-{signal_name}-{held_open}-{attempt}"
+        with path.open("wb", buffering=0) as file:
+            file.write(b"data")
+            if not held_open:
+                file.close()
+            subprocess.run(["sync", layout.state_dir], check=True)
+            healthy_hosts.playground("kill", "2", "--signal", signal_name)
+            healthy_hosts.start(2)
+        return path.read_bytes()
+
+    if signal_name == "TERM":
+        assert content_after_restart(0) == b"data"
+    else:
+        # The kernel may write the data before the power is cut, for example if any program on the host calls sync(2).
+        assert any(content_after_restart(attempt) == b"" for attempt in range(3))
 
     def loop_devices() -> int:
         return subprocess.check_output([tools.find("losetup"), "--list"], text=True).count(str(layout.disk_image))

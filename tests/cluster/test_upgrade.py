@@ -49,7 +49,7 @@ services:
       - echo before; echo hello > /index.html; trap 'exit 23' USR1; nc -ll -p 7 -e cat & httpd -f -h / & wait
     ports: ["8080:80", "8007:7"]
     stop_signal: KILL
-    x-orch: {stop_delay: 0s, routes: [app.internal]}
+    x-orch: {stop_delay: 0s, routes: [{host: app.internal, port: 80}]}
     deploy: {mode: global, restart_policy: {delay: 0s}}
   proxied:
     image: test:1

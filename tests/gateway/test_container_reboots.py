@@ -156,7 +156,7 @@ def test_a_rebooted_worker_lists_its_stopped_containers(pair: Playground) -> Non
     """Its own socket shows their exit codes and logs."""
     docker = DockerCli(pair, node=2)
     assert pair.orch("run", "--name=ended", "--node=node-2", "test:1", "sh", "-c", "echo out; exit 3", ok=False).status
-    os.sync()
+    pair.run_on(2, "sync", "--file-system", str(pair.node_layout(2).state_dir))
     pair.power_off(2)
     pair.start(2)
     wait_for(lambda: "Exited (3)" in docker("ps", "-a", "-f", "name=ended", ok=False).stdout, "the container", 60)

@@ -212,8 +212,10 @@ def test_a_task_gets_no_datagrams_of_others(
             client.bind(("", 7000))
             # The first datagram is dropped if the kernel happens to choose another published port.
             for _ in range(2):
-                thief.sendto(b"?", (client_address, 7000))
-            _, seen_as = client.recvfrom(1)
+                thief.sendto(b"%d" % port, (client_address, 7000))
+            data, seen_as = client.recvfrom(100)
+            if int(data) != port:  # the second datagram of the last round was late
+                _, seen_as = client.recvfrom(100)
             client.sendto(b"secret", (node, port))
             client.sendto(b"answer", seen_as)
             assert thief.recv(100) == (b"secret" if port in kept else b"answer"), port
@@ -331,6 +333,7 @@ def test_tasks_connect_while_the_highest_ports_are_published(lab: Lab, net: Netw
     for peer in (Lab.CLIENT_ADDRESS, CLIENT6):
         with in_network_namespace(path, socket.socket, family_of(peer), kind) as client:
             client.settimeout(2)
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # the first connection may still be closing
             client.bind(("", 60999))
             client.connect((peer, 80))
             client.send(b"?")
