@@ -35,6 +35,7 @@ from orch_manager.admission.standalone import (
 )
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
+from orch_manager.state import task_states
 from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import team_of
@@ -42,12 +43,12 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import written_volume
-from orch_model.services.constraints import preference_problem
+from orch_model.services.constraints import constraints_of, preference_problem, unmet_reason
 from orch_model.services.modes import is_standalone, mention
 from orch_model.services.revisions import has_fallback
 from orch_model.services.secret_variables import data_problem, secret_references
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Config, Network, Secret, Service
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -167,6 +168,8 @@ def admit_services(
         previous = write.current.spec if write.current else None
         if write.current:
             _check_change(write.current, write.spec, what)
+            if request.is_rollback:
+                _check_restored_constraints(reader, write.current, write.spec, what)
         else:
             check_chosen_node(reader, write.spec, request.team, what)
         check_standalone(reader, write.spec, model, what)
@@ -193,6 +196,17 @@ def admit_services(
         *_idleness_warnings(writes),
         *_preference_warnings(writes),
     ]
+
+
+def _check_restored_constraints(reader: StoreReader, current: Service, restored: ServiceSpec, what: str) -> None:
+    """Refuses to stop serving tasks for a version that no node may run. A rollback has nothing to fall back on."""
+    constraints = constraints_of(restored.task)
+    if constraints == constraints_of(current.spec.task):
+        return
+    unmet = unmet_reason(constraints, reader.all(Node))
+    if unmet and any(map(task_states.is_serving, reader.find(Task, service_id=current.id))):
+        why = f"{restored.annotations.name} would stop, because {unmet} of the earlier version"
+        raise FailedPrecondition(what, why, "label or add a node, or deploy that version with other constraints")
 
 
 def _keep_autoscaled_counts(writes: Sequence[ServiceWrite], request: RequestContext) -> list[str]:

@@ -113,7 +113,9 @@ class Story:
     def runs(self, file: File) -> bool:
         """Returns whether the site runs, and all its tasks are those of a file."""
         sites = self.now.of("site")
-        if self.shape.one_per_node and min(self.counts) > len(self.world.usable_nodes):
+        is_under_load = self.shape.autoscale and self.world.requests_per_s > ops.Visit().requests_per_s
+        wanted = max(self.counts) if is_under_load else min(self.counts)
+        if self.shape.one_per_node and wanted > len(self.world.usable_nodes):
             # The release cannot succeed without all its replicas, so a renamed site's predecessor stays.
             sites = [each for each in sites if each.service == f"shop_{file.name}"]
         left_out = {each.task_id for each in self.now.of("site") if each not in sites}
@@ -221,7 +223,9 @@ def verdicts_agree(story: Story) -> Iterator[str]:
     outcome = now.history.get(result.version)
     if outcome and result.status == "done" and outcome != "succeeded":
         yield f"exit status 0, but the history says {outcome}"
-    if outcome == "succeeded" and result.status in ("failed", "timed out") and len(story.recent) == 1:
+    # A command that changes nothing reports how the stack is now, and cannot undo an earlier success.
+    is_new_success = outcome == "succeeded" != story.last.before.history.get(result.version)
+    if is_new_success and result.status in ("failed", "timed out") and len(story.recent) == 1:
         yield "the command failed, but the history says succeeded"
     is_critical = any(each.severity.name == "CRITICAL" and each.name == story.world.site for each in now.problems)
     if outcome and result.status == "done" and story.last.file.is_good and is_critical:
@@ -290,7 +294,13 @@ def advice_helps(story: Story) -> Iterator[str]:
         is_next_problem = story.last.did(ops.Resume) and any(
             "paused by" in each.cause for each in story.last.before.problems
         )
-        if not is_next_problem and not story.may_be_down:
+        # A faulty program that was allowed to succeed is what a rollback returns to.
+        tolerated = {file.release for file in story.world.versions.values() if story.tolerates(file)}
+        has_returned_to_fault = story.last.did(ops.RollBackService) and any(
+            each.program == "crashes late" and each.release in tolerated - {story.last.file.release}
+            for each in story.started
+        )
+        if not (is_next_problem or has_returned_to_fault or story.may_be_down):
             yield "the problem remains"
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+import orch
 from orch._convergence.wait import last_progress
 from orch_cli.output.publishing import publishing_lines
 from orch_cli.output.tasks import task_rows
@@ -74,5 +75,26 @@ def test_a_rollback_names_the_unmet_constraint(shape: Shape) -> None:
         assert service.update_status.message.startswith("rollback completed: no node meets the placement constraint")
         [problem] = await world.api.cluster.status("shop")
         assert "node.labels.disk==ssd" in problem.cause
+
+    simulated(scenario)()
+
+
+@pytest.mark.parametrize("mode", ["global", "replicated"])
+def test_a_rollback_to_constraints_that_no_node_meets_is_refused(mode: str) -> None:
+    """It would stop what serves. Once a node has the label again, as the error advises, it works."""
+
+    async def scenario(world: Pods) -> None:
+        nodes = world.api.nodes
+        await nodes.edit("node0", lambda spec: spec.annotations.labels.update(disk="ssd"))
+        await world.release(web=web(1, mode=mode, placement={"constraints": ["node.labels.disk==ssd"]}))
+        await world.release(web=web(2, mode=mode))
+        await nodes.edit("node0", lambda spec: spec.annotations.labels.clear())
+        with pytest.raises(orch.FailedPrecondition, match="disk==ssd"):
+            await world.api.stacks.rollback("shop")
+        with pytest.raises(orch.FailedPrecondition, match="disk==ssd"):
+            await world.api.services.rollback("shop_web")
+        await nodes.edit("node1", lambda spec: spec.annotations.labels.update(disk="ssd"))
+        assert await world.command("rollback", "web") == "done"
+        assert world.pods == ["1"]
 
     simulated(scenario)()
