@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from cluster.playground_driver import Playground
+
+pytestmark = pytest.mark.promise
 
 STACK = """
 services:

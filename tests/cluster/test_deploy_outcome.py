@@ -5,7 +5,11 @@ from __future__ import annotations
 import signal
 import subprocess
 
+import pytest
+
 from cluster.playground_driver import ORCH, Playground
+
+pytestmark = pytest.mark.promise
 
 CRASHING = """\
 services:

@@ -21,7 +21,10 @@ from cluster.playground_driver import Playground, task_processes, wait_for
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 ADDRESS = f"127.0.0.1:{20000 + os.getpid() % 10000}"
-pytestmark = pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing")
+pytestmark = [
+    pytest.mark.promise,
+    pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing"),
+]
 
 STACK = """\
 services:

@@ -13,6 +13,8 @@ from cluster.playground_driver import Playground, on_node
 from cluster.talk import first_answer, talk, tasks_by_node
 from orch_model.templates.placeholders import container_id
 
+pytestmark = pytest.mark.promise
+
 STACK = """
 services:
   told:

@@ -12,13 +12,14 @@ import pytest
 from cluster.playground_driver import Playground, wait_for
 from gateway.clients import ApiClient
 
+pytestmark = pytest.mark.promise
+
 
 def listed(cluster: Playground, name: str) -> list[str]:
     rows = cluster.orch("volume", "ls", "--format", "{{.Name}} {{.Node}} {{.State}}").stdout.splitlines()
     return [row.partition(" ")[2] for row in rows if row.startswith(f"{name} ")]
 
 
-@pytest.mark.promise
 def test_a_container_finds_its_data_or_says_why_not(trio: Playground) -> None:
     """It runs where the data is, is refused on another node, and is not given a lost volume empty."""
     run = ("run", "--rm", "-v", "notes:/data")

@@ -16,6 +16,8 @@ from gateway.clients import ApiClient, DockerCli
 from gateway.shapes import dockerd_fields, missing_fields
 from orch_model.templates.placeholders import container_id
 
+pytestmark = pytest.mark.promise
+
 #: Uses every setting that the recorded services had.
 STACK = """
 services:

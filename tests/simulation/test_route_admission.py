@@ -35,6 +35,8 @@ from simulation.team_rig import call_as
 from simulation.virtual_time import LoopClock, run
 from unit.compose.loading import load
 
+pytestmark = pytest.mark.promise
+
 ADMIN = Caller(CallerKind.LOCAL)
 SHOP, EVIL = (Caller(CallerKind.USER, name, user_role=UserRole.DEPLOY, team=name) for name in ("shop", "evil"))
 READER = Caller(CallerKind.USER, "rita", user_role=UserRole.READ)
@@ -552,7 +554,6 @@ async def deploy_pinned(world: World, **parts: str) -> None:
     await world.call("ApplyStack", request, EVIL)
 
 
-@pytest.mark.promise
 @simulated
 async def test_routes_that_are_kept_for_another_services_change_count(world: World) -> None:
     """Only increases are refused, so a team could otherwise double its hosts again and again."""
@@ -567,7 +568,6 @@ async def test_routes_that_are_kept_for_another_services_change_count(world: Wor
             await deploy_pinned(world, web=web(second, own), side=f"{{image: 'web:2', {other}}}")
 
 
-@pytest.mark.promise
 @simulated
 async def test_a_route_that_moves_counts_for_both_services(world: World) -> None:
     routes = ", ".join(f"a.test/{n}" for n in range(256))

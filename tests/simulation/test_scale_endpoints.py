@@ -18,6 +18,8 @@ from simulation.costs import assert_no_growth, lines_run
 from simulation.feed_rig import Rig, attached, network, node_id_of, service, task
 from simulation.virtual_time import run
 
+pytestmark = pytest.mark.promise
+
 WEB, DB = service("web", "front"), service("db", "back")
 
 

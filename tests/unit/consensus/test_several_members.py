@@ -21,7 +21,7 @@ from orch_support import loggers
 from polling import until
 from unit.consensus.clusters import TIMEOUT_S, Cluster, check_outcomes, member, numbered, propose, running, write
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 
 @running

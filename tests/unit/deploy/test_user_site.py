@@ -6,6 +6,8 @@ import pytest
 
 from user_installation import REPOSITORY, UserInstallation
 
+pytestmark = pytest.mark.promise
+
 START_CHILD = """
 import os, sys
 from orch_kernel.interpreter import python_module

@@ -5,6 +5,8 @@ import mmap
 import shutil
 from pathlib import Path
 
+import pytest
+
 from orch_manager.events import gaps
 from orch_manager.events.database import EventDatabase
 from orch_proto import defaults
@@ -12,6 +14,8 @@ from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL, EVENT_LEVEL_FAILURE, ClusterEvent, EventLevel
 from orch_support.memory import _resident_pages
 from process_state import in_child
+
+pytestmark = pytest.mark.promise
 
 LIMIT_BYTES = 512 * 1024
 _positions = itertools.count(1)

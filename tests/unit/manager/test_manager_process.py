@@ -17,7 +17,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_e
 from simulation.wire_agent import ManagerProcess, web_stack
 from unit.manager.process_rig import attached, with_manager
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 
 def test_deploy_survives_manager_kill(tmp_path: Path) -> None:

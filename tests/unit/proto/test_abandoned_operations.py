@@ -20,6 +20,8 @@ from orch_rpc.channels import unix_channel
 from orch_rpc.servers import new_server, start_on_unix_socket
 from process_state import in_child
 
+pytestmark = pytest.mark.promise
+
 CALLS = 200
 
 

@@ -14,7 +14,7 @@ from orch_raft.driver import ReplicatedEngine
 from orch_raft.storage import bootstrap_cluster
 from unit.raft.counting_machine import CountingMachine
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 KILLS = 12
 MEMBER = Member(1, "node-1")

@@ -44,7 +44,7 @@ from orch_rpc.tokens import parse_token
 from unit.trust.real_manager import FIRST_MANAGER, RealManager, with_manager
 from unit.trust.servers import DAY_MS, TestCluster, serving, store_with
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 
 async def join(manager: RealManager, token: str, hostname: str = "two", previous: Identity | None = None) -> JoinResult:

@@ -20,7 +20,7 @@ from unit.cli.fake_control import orch
 from unit.trust.real_manager import RealManager, with_manager
 from unit.trust.servers import DAY_MS, TestCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

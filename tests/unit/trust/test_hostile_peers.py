@@ -28,7 +28,7 @@ from orch_rpc.tls import joining_channel, manager_channel
 from polling import until
 from unit.trust.real_manager import FIRST_MANAGER, RealManager, with_manager
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 ISSUE = "/orch.v1.CA/IssueNodeCertificate"
 

@@ -15,7 +15,7 @@ from orch_rpc.addresses import parse_address
 from unit.trust.real_manager import RealManager, with_manager
 from unit.trust.servers import TestCluster, store_with
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.promise, pytest.mark.slow]
 
 #: Imports the program's entry point as its script would, and then calls a server.
 _CLIENT = """
