@@ -22,6 +22,12 @@ _SHORTHANDS: Final = {
 }
 #: The capital excludes files such as ``localtime``, which differ between managers.
 _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+/-]*")
+#: A schedule whose matches the clock skips in so many years running is tied to that change, and is never due.
+_SKIPPED_YEARS: Final = 4
+#: A time in 2039, when only a zone's lasting rules apply. It is fixed, so that all managers judge alike.
+_LATER_MS: Final = 2**41
+#: Stands for the next due time of a schedule that has none.
+NEVER_MS: Final = 2**46
 
 
 def due_times(schedule: ScheduleConfig, after_ms: int) -> Iterator[int]:
@@ -45,13 +51,19 @@ def _shown_by_the_clock(cron: str, start: datetime) -> Iterator[datetime]:
     cronsim's own search passes over matches where the clock does not change from one full hour to another.
     """
     repeats: list[datetime] = []
+    skipped_years: set[int] = set()
     set_back = timedelta(seconds=start.replace(fold=1).timestamp() - start.timestamp())
     for shown in CronSim(cron, start.replace(tzinfo=None) - set_back):
         first, second = (shown.replace(tzinfo=start.tzinfo, fold=fold).astimezone(UTC) for fold in (0, 1))
         while repeats and repeats[0] < first:
             yield repeats.pop(0)
         if first <= second:  # in a skipped hour, they are the other way round (PEP 495)
+            skipped_years.clear()
             yield first
+        else:
+            skipped_years.add(shown.year)
+            if len(skipped_years) > _SKIPPED_YEARS:
+                return
         if first < second:
             repeats.append(second)
 
@@ -62,8 +74,11 @@ def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         return
     if spec.mode.WhichOneof("mode") not in JOB_MODES:
         yield "", "only a job can have a schedule: set deploy.mode to replicated-job or global-job"
-    cron = spec.schedule.cron
-    zone = spec.schedule.time_zone
+    yield from timing_problems(spec.schedule.cron, spec.schedule.time_zone)
+
+
+def timing_problems(cron: str, zone: str) -> Iterator[tuple[str, str]]:
+    """Yields the field and the problem of a wrong cron expression or time zone."""
     if reason := _invalid_cron_reason(_SHORTHANDS.get(cron, cron)):
         advice = 'write minute, hour, day, month and weekday, such as "0 3 * * *"'
         yield "cron", f"{cron!r} is not a valid cron expression ({reason}): {advice}"
@@ -71,6 +86,9 @@ def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         _zone(zone)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         yield "time_zone", f"{zone!r} is not a known time zone: write a name such as Europe/Berlin or UTC"
+        return
+    if zone and not reason and not any(due_times(ScheduleConfig(cron=cron, time_zone=zone), _LATER_MS)):
+        yield "cron", f"{cron!r} is never due, because the clock skips that hour in {zone}: choose another"
 
 
 def _invalid_cron_reason(cron: str) -> str:

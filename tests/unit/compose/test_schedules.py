@@ -8,8 +8,8 @@ import pytest
 from cronsim import CronSim
 
 from orch_compose.export import export_stack
-from orch_model.services.cron import due_times
-from orch_proto.specs_pb2 import ScheduleConfig
+from orch_model.services.cron import due_times, schedule_problems
+from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import OVERLAP_QUEUE
 from unit.compose.loading import load, problems
 
@@ -82,3 +82,12 @@ def test_an_interval_is_due_whenever_the_clock_shows_it(cron: str, zone: str, da
     wanted = [int(at.timestamp()) * 1000 for at in clock if at.hour in fields.hours and at.minute in fields.minutes]
     assert list(islice(due_times(schedule, wanted[0]), len(wanted) - 1)) == wanted[1:]
     assert [next(due_times(schedule, due_ms)) for due_ms in wanted[:-1]] == wanted[1:]
+
+
+def test_a_schedule_that_the_clock_always_skips() -> None:
+    """It is refused, and one that is already stored does not stall the leader."""
+    always = ScheduleConfig(cron="* 2 * 3 0L", time_zone="Europe/Berlin")
+    sometimes = ScheduleConfig(cron="* 2 25 3 *", time_zone="Europe/Berlin")
+    assert "never due" in dict(schedule_problems(ServiceSpec(schedule=always)))["cron"]
+    assert "cron" not in dict(schedule_problems(ServiceSpec(schedule=sometimes)))
+    assert not list(due_times(always, 1_800_000_000_000))

@@ -17,7 +17,7 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.bounds.kinds import as_duration
 from orch_model.job_runs import active_run, set_result, utc_minute
-from orch_model.services.cron import due_times
+from orch_model.services.cron import NEVER_MS, due_times
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import is_suspended
 from orch_model.services.revisions import has_fallback, is_waiting
@@ -28,8 +28,6 @@ from orch_proto.specs_pb2 import ScheduleConfig
 from orch_proto.types_pb2 import OVERLAP_QUEUE, OVERLAP_REPLACE
 
 _MINUTE_MS: Final = 60_000
-#: Stands for the next due time of an expression that has none in 50 years.
-_NEVER_MS: Final = 2**46
 
 
 def decide(context: ServiceContext, timers: Decisions) -> Service:
@@ -197,7 +195,7 @@ def _trim(service: Service) -> None:
 
 
 def _next_due_ms(schedule: ScheduleConfig, after_ms: int) -> int:
-    return next(due_times(schedule, after_ms), _NEVER_MS)
+    return next(due_times(schedule, after_ms), NEVER_MS)
 
 
 def _last_due_ms(schedule: ScheduleConfig, first_ms: int, until_ms: int) -> int:
