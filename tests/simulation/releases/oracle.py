@@ -224,8 +224,10 @@ def verdicts_agree(story: Story) -> Iterator[str]:
     if outcome and result.status == "done" and outcome != "succeeded":
         yield f"exit status 0, but the history says {outcome}"
     # A command that changes nothing reports how the stack is now, and cannot undo an earlier success.
-    is_new_success = outcome == "succeeded" != story.last.before.history.get(result.version)
-    if is_new_success and result.status in ("failed", "timed out") and len(story.recent) == 1:
+    had_succeeded = story.last.before.history.get(result.version) == "succeeded"
+    lacks_replicas = len(now.good_sites) < min(story.counts)
+    has_failed = result.status in ("failed", "timed out") and len(story.recent) == 1
+    if outcome == "succeeded" and has_failed and not (had_succeeded and lacks_replicas):
         yield "the command failed, but the history says succeeded"
     is_critical = any(each.severity.name == "CRITICAL" and each.name == story.world.site for each in now.problems)
     if outcome and result.status == "done" and story.last.file.is_good and is_critical:
