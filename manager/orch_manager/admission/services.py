@@ -199,12 +199,14 @@ def admit_services(
 
 
 def _check_restored_constraints(reader: StoreReader, current: Service, restored: ServiceSpec, what: str) -> None:
-    """Refuses to stop serving tasks for a version that no node may run. A rollback has nothing to fall back on."""
+    """Refuses to stop a service for a version that no node may run. A rollback has nothing to fall back on."""
     constraints = constraints_of(restored.task)
     if constraints == constraints_of(current.spec.task):
         return
     unmet = unmet_reason(constraints, reader.all(Node))
-    if unmet and any(map(task_states.is_serving, reader.find(Task, service_id=current.id))):
+    tasks = reader.find(Task, service_id=current.id)
+    answers = current.idle_since_unix_ms or any(map(task_states.is_serving, tasks))  # a request wakes an idle one
+    if unmet and answers:
         why = f"{restored.annotations.name} would stop, because {unmet} of the earlier version"
         raise FailedPrecondition(what, why, "label or add a node, or deploy that version with other constraints")
 

@@ -59,9 +59,9 @@ class Pods(World):
         return sorted("".join(str(p.release) for p in running if key in (p.task_id, p.partner_id)) for key in sites)
 
 
-def simulated(scenario: Callable[[Pods], Awaitable[None]]) -> Callable[[], None]:
+def simulated(scenario: Callable[[Pods], Awaitable[None]], *, has_visitors: bool = False) -> Callable[[], None]:
     async def main() -> None:
-        world = Pods(Shape())
+        world = Pods(Shape(route=has_visitors))
         await world.start()
         try:
             await scenario(world)

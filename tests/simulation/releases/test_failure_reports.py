@@ -16,7 +16,7 @@ from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
 from simulation.releases.operations import TIMEOUT_S, Deploy
 from simulation.releases.player import play
 from simulation.releases.pod_rig import Pods, simulated, web
-from simulation.releases.stacks import Shape
+from simulation.releases.stacks import HOST, Shape
 
 pytestmark = [pytest.mark.promise, pytest.mark.usefixtures("virtual_clocks")]
 
@@ -98,3 +98,21 @@ def test_a_rollback_to_constraints_that_no_node_meets_is_refused(mode: str) -> N
         assert world.pods == ["1"]
 
     simulated(scenario)()
+
+
+def test_a_rollback_does_not_strand_an_idle_service() -> None:
+    """It has no task now, but could not wake."""
+
+    async def scenario(world: Pods) -> None:
+        sleepy = {"x-orch": {"routes": [{"host": HOST, "port": 80}], "idle_after": "60s"}}
+        await world.api.nodes.edit("node0", lambda spec: spec.annotations.labels.update(disk="ssd"))
+        await world.release(web=web(1, placement={"constraints": ["node.labels.disk==ssd"]}) | sleepy)
+        await world.release(web=web(2) | sleepy)
+        await world.api.nodes.edit("node0", lambda spec: spec.annotations.labels.clear())
+        world.requests_per_s = 0
+        await asyncio.sleep(180)
+        assert not world.pods
+        with pytest.raises(orch.FailedPrecondition, match="disk==ssd"):
+            await world.api.stacks.rollback("shop")
+
+    simulated(scenario, has_visitors=True)()
