@@ -12,6 +12,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import backups_pb2 as _backups_pb2
 from orch_proto import datastore_pb2 as _datastore_pb2
 from orch_proto import node_pb2 as _node_pb2
 from orch_proto import objects_pb2 as _objects_pb2
@@ -2820,6 +2821,7 @@ class ClusterInfoResponse(_message.Message):
     FAULTED_NETWORKS_FIELD_NUMBER: _builtins.int
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
     UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
+    TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -2874,6 +2876,10 @@ class ClusterInfoResponse(_message.Message):
     def upgrade_findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___UpgradeFinding]:
         """The first few, and only for administrators."""
 
+    @_builtins.property
+    def troubled_backups(self) -> _containers.RepeatedCompositeFieldContainer[_backups_pb2.BackupRecord]:
+        """The first few that the caller may see, of those that have failed, are damaged or are overdue."""
+
     def __init__(
         self,
         *,
@@ -2901,10 +2907,11 @@ class ClusterInfoResponse(_message.Message):
         faulted_networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
         upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
+        troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3403,6 +3410,8 @@ class VolumeTransfer(_message.Message):
         KIND_MOVE: VolumeTransfer._Kind.ValueType  # 3
         KIND_EVACUATE: VolumeTransfer._Kind.ValueType  # 4
         """Moves all volumes off `source`, each to a node that suits its users."""
+        KIND_RESTORE: VolumeTransfer._Kind.ValueType  # 5
+        """Like an import, from the backup target."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: VolumeTransfer.Kind.ValueType  # 0
@@ -3413,6 +3422,8 @@ class VolumeTransfer(_message.Message):
     KIND_MOVE: VolumeTransfer.Kind.ValueType  # 3
     KIND_EVACUATE: VolumeTransfer.Kind.ValueType  # 4
     """Moves all volumes off `source`, each to a node that suits its users."""
+    KIND_RESTORE: VolumeTransfer.Kind.ValueType  # 5
+    """Like an import, from the backup target."""
 
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -3420,6 +3431,8 @@ class VolumeTransfer(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     AVOIDED_FIELD_NUMBER: _builtins.int
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    NEW_NAME_FIELD_NUMBER: _builtins.int
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
@@ -3428,6 +3441,10 @@ class VolumeTransfer(_message.Message):
     """The node that gets the data. If it is empty, the leader chooses."""
     force: _builtins.bool
     """Import and move: replace existing data. Evacuate: skip the volumes that cannot move."""
+    at_unix_ms: _builtins.int
+    """Restore: use the newest backup that is not later than this. 0: the newest of all."""
+    new_name: _builtins.str
+    """Restore: fill a new volume with this name instead."""
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Evacuate: nodes that must not get a volume, because they are drained too."""
@@ -3441,10 +3458,12 @@ class VolumeTransfer(_message.Message):
         target: _builtins.str = ...,
         force: _builtins.bool = ...,
         avoided: _abc.Iterable[_builtins.str] | None = ...,
+        at_unix_ms: _builtins.int = ...,
+        new_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

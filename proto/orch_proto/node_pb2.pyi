@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import backups_pb2 as _backups_pb2
 from orch_proto import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
@@ -607,6 +608,7 @@ class LocalVolume(_message.Message):
     IS_HELD_FIELD_NUMBER: _builtins.int
     IS_MISSING_FIELD_NUMBER: _builtins.int
     IS_UNSEEN_FIELD_NUMBER: _builtins.int
+    LAST_BACKUP_UNIX_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     created_at_unix_ms: _builtins.int
@@ -630,6 +632,8 @@ class LocalVolume(_message.Message):
     """It is on record, but not on the node's disk."""
     is_unseen: _builtins.bool
     """It is on record, and the node did not answer or was not asked."""
+    last_backup_unix_ms: _builtins.int
+    """The time of the data in its last backup, or 0."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -671,10 +675,11 @@ class LocalVolume(_message.Message):
         is_held: _builtins.bool = ...,
         is_missing: _builtins.bool = ...,
         is_unseen: _builtins.bool = ...,
+        last_backup_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_missing", b"is_missing", "is_unseen", b"is_unseen", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_held", b"is_held", "is_kept", b"is_kept", "is_missing", b"is_missing", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "state", b"state", "superseded_below", b"superseded_below", "used_by", b"used_by", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
@@ -2434,14 +2439,22 @@ class VolumeWriteCall(_message.Message):
     REPLACE_FIELD_NUMBER: _builtins.int
     NEEDED_BYTES_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    KEEP_AS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     exact: _builtins.bool
     """As in VolumeReadCall. The second report has the fingerprint."""
     replace: _builtins.bool
     """The volume may have files."""
     needed_bytes: _builtins.int
+    keep_as: _builtins.str
+    """Data that is replaced becomes a kept volume with this name."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def backup(self) -> _backups_pb2.BackupSource:
+        """Restores this after `end_of_data`, in place of an archive."""
+
     def __init__(
         self,
         *,
@@ -2450,10 +2463,12 @@ class VolumeWriteCall(_message.Message):
         replace: _builtins.bool = ...,
         needed_bytes: _builtins.int = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        backup: _backups_pb2.BackupSource | None = ...,
+        keep_as: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "exact", b"exact", "keep_as", b"keep_as", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2887,6 +2902,7 @@ class RelayCall(_message.Message):
     IMAGE_PRUNE_FIELD_NUMBER: _builtins.int
     VOLUME_READ_FIELD_NUMBER: _builtins.int
     VOLUME_WRITE_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it.
     Safe: the server overwrites it.
@@ -2947,6 +2963,8 @@ class RelayCall(_message.Message):
     def volume_read(self) -> Global___VolumeReadCall: ...
     @_builtins.property
     def volume_write(self) -> Global___VolumeWriteCall: ...
+    @_builtins.property
+    def backup(self) -> _backups_pb2.BackupCall: ...
     def __init__(
         self,
         *,
@@ -2977,12 +2995,13 @@ class RelayCall(_message.Message):
         image_prune: Global___ImagePruneCall | None = ...,
         volume_read: Global___VolumeReadCall | None = ...,
         volume_write: Global___VolumeWriteCall | None = ...,
+        backup: _backups_pb2.BackupCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "team", b"team", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "backup", b"backup", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "export", b"export", "image_build", b"image_build", "image_commit", b"image_commit", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "port_forward", b"port_forward", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "team", b"team", "volume_read", b"volume_read", "volume_write", b"volume_write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "port_forward", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "export", "port_forward", "image_commit", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune", "volume_read", "volume_write", "backup"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -3141,6 +3160,7 @@ class RelayOutput(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     TRANSFERRED_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    SAVED_FIELD_NUMBER: _builtins.int
     END_OF_DATA_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     """the node accepted the call and is waiting for data"""
@@ -3171,6 +3191,8 @@ class RelayOutput(_message.Message):
     def volume(self) -> Global___VolumeReport: ...
     @_builtins.property
     def transferred(self) -> Global___TransferredVolume: ...
+    @_builtins.property
+    def saved(self) -> _backups_pb2.SavedBackup: ...
     def __init__(
         self,
         *,
@@ -3187,13 +3209,14 @@ class RelayOutput(_message.Message):
         volume: Global___VolumeReport | None = ...,
         transferred: Global___TransferredVolume | None = ...,
         warning: _builtins.str = ...,
+        saved: _backups_pb2.SavedBackup | None = ...,
         end_of_data: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning", "end_of_data"]  # noqa: Y015
+    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning", "saved", "end_of_data"]  # noqa: Y015
     _WhichOneofArgType_output: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_output) -> _WhichOneofReturnType_output | None: ...
 
@@ -3274,6 +3297,7 @@ class RelayResult(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
+    BACKUPS_FIELD_NUMBER: _builtins.int
     exit_code: _builtins.int
     @_builtins.property
     def image_prune(self) -> Global___ImagePruneResult: ...
@@ -3285,6 +3309,8 @@ class RelayResult(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileChange]: ...
     @_builtins.property
     def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageSummary]: ...
+    @_builtins.property
+    def backups(self) -> _containers.RepeatedCompositeFieldContainer[_backups_pb2.SavedBackup]: ...
     def __init__(
         self,
         *,
@@ -3294,10 +3320,11 @@ class RelayResult(_message.Message):
         changes: _abc.Iterable[Global___FileChange] | None = ...,
         images: _abc.Iterable[Global___ImageSummary] | None = ...,
         exit_code: _builtins.int | None = ...,
+        backups: _abc.Iterable[_backups_pb2.SavedBackup] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "exit_code", b"exit_code", "image_prune", b"image_prune", "path_stat", b"path_stat"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "changes", b"changes", "exit_code", b"exit_code", "image_prune", b"image_prune", "images", b"images", "path_stat", b"path_stat", "processes", b"processes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "backups", b"backups", "changes", b"changes", "exit_code", b"exit_code", "image_prune", b"image_prune", "images", b"images", "path_stat", b"path_stat", "processes", b"processes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_code: _TypeAlias = _typing.Literal["exit_code"]  # noqa: Y015
     _WhichOneofArgType__exit_code: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code"]  # noqa: Y015
@@ -3324,6 +3351,8 @@ class ImageTransfer(_message.Message):
         PHASE_PUSHING: ImageTransfer._Phase.ValueType  # 4
         PHASE_COPYING: ImageTransfer._Phase.ValueType  # 210
         PHASE_VERIFYING: ImageTransfer._Phase.ValueType  # 211
+        PHASE_SAVING: ImageTransfer._Phase.ValueType  # 212
+        PHASE_RESTORING: ImageTransfer._Phase.ValueType  # 213
 
     class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
     PHASE_UNSPECIFIED: ImageTransfer.Phase.ValueType  # 0
@@ -3333,6 +3362,8 @@ class ImageTransfer(_message.Message):
     PHASE_PUSHING: ImageTransfer.Phase.ValueType  # 4
     PHASE_COPYING: ImageTransfer.Phase.ValueType  # 210
     PHASE_VERIFYING: ImageTransfer.Phase.ValueType  # 211
+    PHASE_SAVING: ImageTransfer.Phase.ValueType  # 212
+    PHASE_RESTORING: ImageTransfer.Phase.ValueType  # 213
 
     PHASE_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import backups_pb2 as _backups_pb2
 from orch_proto import specs_pb2 as _specs_pb2
 from orch_proto import types_pb2 as _types_pb2
 import builtins as _builtins
@@ -596,6 +597,7 @@ class Cluster(_message.Message):
     TEAMS_FIELD_NUMBER: _builtins.int
     UPGRADE_NOTES_FIELD_NUMBER: _builtins.int
     FORMER_TEAMS_FIELD_NUMBER: _builtins.int
+    BACKUPS_PAUSED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unlock_key: _builtins.bytes
     """Set while autolock is on. Only `Control.GetUnlockKey` and `Control.UnlockKey` return it."""
@@ -609,6 +611,8 @@ class Cluster(_message.Message):
     """The thumbprint of the ACME account's key (RFC 7638), with which nodes answer HTTP-01 challenges."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
+    backups_paused_since_unix_ms: _builtins.int
+    """Since when backups and schedules have been paused after a restore, or 0."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -656,10 +660,11 @@ class Cluster(_message.Message):
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
         upgrade_notes: Global___UpgradeNotes | None = ...,
         former_teams: _abc.Iterable[_builtins.str] | None = ...,
+        backups_paused_since_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec", "upgrade_notes", b"upgrade_notes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1283,6 +1288,7 @@ class Service(_message.Message):
     TEAM_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     IS_SKIPPED_FIELD_NUMBER: _builtins.int
+    STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -1330,6 +1336,8 @@ class Service(_message.Message):
     """The latest revision has run to its end, which tells a one-shot task from a server."""
     is_skipped: _builtins.bool
     """A rollback has restored this job or one-shot task. It counts as completed, and gets no tasks."""
+    stopped_since_unix_ms: _builtins.int
+    """Since when `orch stack stop` has held it at zero tasks, or 0. Its spec keeps the replica count."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1404,10 +1412,11 @@ class Service(_message.Message):
         team: _builtins.str = ...,
         has_completed: _builtins.bool = ...,
         is_skipped: _builtins.bool = ...,
+        stopped_since_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -2159,6 +2168,7 @@ class Stack(_message.Message):
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
+    STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
@@ -2166,6 +2176,8 @@ class Stack(_message.Message):
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
+    stopped_since_unix_ms: _builtins.int
+    """Since when the whole stack has been stopped, or 0. A service that a deploy adds is then stopped too."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -2187,10 +2199,11 @@ class Stack(_message.Message):
         pending_delete: _builtins.bool = ...,
         fault: _builtins.str = ...,
         team: _builtins.str = ...,
+        stopped_since_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2388,6 +2401,7 @@ class VolumeCopy(_message.Message):
     HOLD_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
+    NODE_NAME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -2399,6 +2413,8 @@ class VolumeCopy(_message.Message):
     """Counts how often a move, a restore or a user has made it current again."""
     superseded_below: _builtins.int
     """The node's LocalVolume.superseded_below, if that contradicts a current copy's record after a restore of the managers."""
+    node_name: _builtins.str
+    """Only for a lost copy: the name that its node had."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -2422,10 +2438,11 @@ class VolumeCopy(_message.Message):
         hold: Global___VolumeHold | None = ...,
         generation: _builtins.int = ...,
         superseded_below: _builtins.int = ...,
+        node_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "replicas", b"replicas", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3045,6 +3062,8 @@ class Object(_message.Message):
     HOST_CERTIFICATE_FIELD_NUMBER: _builtins.int
     ISSUER_KEYS_FIELD_NUMBER: _builtins.int
     LOGIN_FIELD_NUMBER: _builtins.int
+    BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
+    BACKUP_RECORD_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> Global___Cluster: ...
     @_builtins.property
@@ -3073,6 +3092,10 @@ class Object(_message.Message):
     def issuer_keys(self) -> Global___IssuerKeys: ...
     @_builtins.property
     def login(self) -> Global___Login: ...
+    @_builtins.property
+    def backup_settings(self) -> _backups_pb2.BackupSettings: ...
+    @_builtins.property
+    def backup_record(self) -> _backups_pb2.BackupRecord: ...
     def __init__(
         self,
         *,
@@ -3090,12 +3113,14 @@ class Object(_message.Message):
         host_certificate: Global___HostCertificate | None = ...,
         issuer_keys: Global___IssuerKeys | None = ...,
         login: Global___Login | None = ...,
+        backup_settings: _backups_pb2.BackupSettings | None = ...,
+        backup_record: _backups_pb2.BackupRecord | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys", "login"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys", "login", "backup_settings", "backup_record"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

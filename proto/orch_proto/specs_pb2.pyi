@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import backups_pb2 as _backups_pb2
 from orch_proto import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
@@ -1372,6 +1373,7 @@ class VolumeSpec(_message.Message):
     DRIVER_FIELD_NUMBER: _builtins.int
     DRIVER_OPTIONS_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     driver: _builtins.str
     """For example "local"."""
     node_id: _builtins.str
@@ -1380,6 +1382,8 @@ class VolumeSpec(_message.Message):
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
     def driver_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def backup(self) -> _backups_pb2.BackupPolicy: ...
     def __init__(
         self,
         *,
@@ -1387,10 +1391,11 @@ class VolumeSpec(_message.Message):
         driver: _builtins.str = ...,
         driver_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         node_id: _builtins.str = ...,
+        backup: _backups_pb2.BackupPolicy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "driver", b"driver", "driver_options", b"driver_options", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backup", b"backup", "driver", b"driver", "driver_options", b"driver_options", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,6 +49,8 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     OBJECT_KIND_HOST_CERTIFICATE: _ObjectKind.ValueType  # 410
     OBJECT_KIND_ISSUER_KEYS: _ObjectKind.ValueType  # 411
     OBJECT_KIND_LOGIN: _ObjectKind.ValueType  # 412
+    OBJECT_KIND_BACKUP_SETTINGS: _ObjectKind.ValueType  # 413
+    OBJECT_KIND_BACKUP_RECORD: _ObjectKind.ValueType  # 414
     OBJECT_KIND_IMAGE: _ObjectKind.ValueType  # 640
     """Only in a node's events."""
 
@@ -71,6 +73,8 @@ OBJECT_KIND_NOTIFICATIONS: ObjectKind.ValueType  # 360
 OBJECT_KIND_HOST_CERTIFICATE: ObjectKind.ValueType  # 410
 OBJECT_KIND_ISSUER_KEYS: ObjectKind.ValueType  # 411
 OBJECT_KIND_LOGIN: ObjectKind.ValueType  # 412
+OBJECT_KIND_BACKUP_SETTINGS: ObjectKind.ValueType  # 413
+OBJECT_KIND_BACKUP_RECORD: ObjectKind.ValueType  # 414
 OBJECT_KIND_IMAGE: ObjectKind.ValueType  # 640
 """Only in a node's events."""
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015
@@ -92,6 +96,8 @@ class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Volum
     """A forced drain has let its users start elsewhere without it."""
     VOLUME_COPY_STATE_DIVERGED: _VolumeCopyState.ValueType  # 5
     """It was replaced while it may have had newer writes. No task mounts it."""
+    VOLUME_COPY_STATE_LOST: _VolumeCopyState.ValueType  # 6
+    """Its node was removed. Its users wait until the volume is restored or removed."""
 
 class VolumeCopyState(_VolumeCopyState, metaclass=_VolumeCopyStateEnumTypeWrapper): ...
 
@@ -106,6 +112,8 @@ VOLUME_COPY_STATE_LEFT_BEHIND: VolumeCopyState.ValueType  # 4
 """A forced drain has let its users start elsewhere without it."""
 VOLUME_COPY_STATE_DIVERGED: VolumeCopyState.ValueType  # 5
 """It was replaced while it may have had newer writes. No task mounts it."""
+VOLUME_COPY_STATE_LOST: VolumeCopyState.ValueType  # 6
+"""Its node was removed. Its users wait until the volume is restored or removed."""
 Global___VolumeCopyState: _TypeAlias = VolumeCopyState  # noqa: Y015
 
 class _TaskState:

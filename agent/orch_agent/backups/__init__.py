@@ -1,0 +1,1 @@
+"""Runs restic for the leader. Decision 100 describes the model."""

@@ -1,0 +1,1 @@
+"""The rules for backups that managers, nodes and clients share."""

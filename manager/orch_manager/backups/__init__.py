@@ -1,0 +1,1 @@
+"""Decides when to back up what, and keeps the record. Decision 100 describes the model."""
