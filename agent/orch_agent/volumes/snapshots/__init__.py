@@ -1,0 +1,1 @@
+"""Consistent copies of volumes that tasks are writing to."""
