@@ -36,6 +36,7 @@ UNUSED: Final = VolumeCopyState.VOLUME_COPY_STATE_UNUSED
 SUPERSEDED: Final = VolumeCopyState.VOLUME_COPY_STATE_SUPERSEDED
 LEFT_BEHIND: Final = VolumeCopyState.VOLUME_COPY_STATE_LEFT_BEHIND
 DIVERGED: Final = VolumeCopyState.VOLUME_COPY_STATE_DIVERGED
+LOST: Final = VolumeCopyState.VOLUME_COPY_STATE_LOST
 REPLACED: Final = (SUPERSEDED, DIVERGED)
 #: No task mounts a copy in these states.
 OUT_OF_USE: Final = (*REPLACED, LEFT_BEHIND)
@@ -87,6 +88,11 @@ def current_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
     """Returns the copies that hold a volume's data. If there are none, returns those that were only created."""
     copies = copies_of(reader, volume)
     return [copy for copy in copies if copy.state == CURRENT] or [copy for copy in copies if copy.state == UNUSED]
+
+
+def lost_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
+    """Returns the copies of a volume that were lost with their nodes."""
+    return [copy for copy in copies_of(reader, volume) if copy.state == LOST]
 
 
 def copy_on(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy | None:
@@ -207,7 +213,9 @@ def require_room(reader: StoreReader, volume: str, what: str) -> None:
 def node_name(reader: StoreReader, node_id: str) -> str:
     """Returns the name of a node for a message or a command: its host name, or its ID if that is ambiguous."""
     node = reader.get(Node, node_id)
-    hostname = node.description.hostname if node else ""
+    if node is None:
+        return next((copy.node_name for copy in reader.find(VolumeCopy, node_id=node_id) if copy.node_name), node_id)
+    hostname = node.description.hostname
     return hostname if hostname and len(reader.find(Node, hostname=hostname)) == 1 else node_id
 
 
@@ -322,6 +330,27 @@ def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> Non
         transaction.create(copy)
 
 
+def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:
+    """Returns the record of a copy whose node has been removed. It keeps its replicas for the restored copy."""
+    lost = copy_of(copy)
+    lost.state = LOST
+    lost.node_name = node_name
+    lost.ClearField("hold")
+    lost.ClearField("superseded_below")
+    return lost
+
+
+def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
+    """Drops the records of a volume's lost copies. If there is only one, its successor inherits its replicas."""
+    lost = lost_copies(transaction, successor.volume)
+    if len(lost) == 1:
+        successor.is_shared = lost[0].is_shared
+        for entry in lost[0].replicas:
+            _add_slots(successor, entry.service_name, entry.slots)
+    for copy in lost:
+        transaction.delete(VolumeCopy, copy.id)
+
+
 def predecessors_after_loss(reader: StoreReader, lost: VolumeCopy) -> list[VolumeCopy]:
     """Returns the records that change when a copy is lost: those that it superseded may be all that is left of it."""
     state = diverged_state(cluster_of(reader))
@@ -377,6 +406,8 @@ def record_restored(
 ) -> None:
     """Makes a node's copy current after it was filled from elsewhere, and ends the holds on the copies involved.
 
+    If the volume was lost, it no longer is.
+
     Args:
         transaction: the write.
         volume: the volume's name.
@@ -386,7 +417,7 @@ def record_restored(
     """
     new = _editable(transaction, volume, node_id)
     stored = (copy_on(transaction, volume, other) for other in replaces if other != node_id)
-    replaced = [copy_of(old) for old in stored if old is not None]
+    replaced = [copy_of(old) for old in stored if old is not None and old.state != LOST]
     if new.state != CURRENT:
         new.is_shared = not replaced or any(old.is_shared for old in replaced)
     new.state = CURRENT
@@ -399,6 +430,7 @@ def record_restored(
         old.ClearField("replicas")
         old.ClearField("hold")
         _save(transaction, old)
+    _end_loss(transaction, new)
     _save(transaction, new)
 
 

@@ -10,7 +10,7 @@ from orch_manager.releases.stack_versions import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids, used_ids
-from orch_manager.state.volume_copies import predecessors_after_loss, without_service
+from orch_manager.state.volume_copies import LOST, predecessors_after_loss, without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -113,6 +113,8 @@ class RemovalLoop:
         """Forgets the copies of volumes on removed nodes."""
         for node_id in self._removed_nodes:
             for copy in transaction.find(VolumeCopy, node_id=node_id):
+                if copy.state == LOST:
+                    continue
                 for predecessor in predecessors_after_loss(transaction, copy):
                     if not transaction.has_room():
                         return
