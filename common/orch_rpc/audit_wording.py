@@ -16,6 +16,7 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
+from orch_proto.backups_pb2 import BackupSelection, GetBackupTargetRequest, SetBackupTargetRequest
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 
 
@@ -383,6 +384,26 @@ def on_destination(verb: str, unnamed: str) -> Describer:
         is_name = request.name and "/" not in request.name  # users also give the URL here, which is a secret
         subject = f"notification destination {request.name}" if is_name else ""
         return AuditAction(f"{verb} {subject or unnamed}", subject)
+
+    return describer
+
+
+def set_backup_target(request: SetBackupTargetRequest, _find: Finder) -> AuditAction:
+    """Describes a change of the target. A URL that is refused may contain a password."""
+    return AuditAction("set the backup target" if request.HasField("target") else "remove the backup target")
+
+
+def get_backup_target(request: GetBackupTargetRequest, _find: Finder) -> AuditAction:
+    """Describes a request for the target or its key."""
+    return AuditAction("show the recovery key" if request.with_key else "show the backup target")
+
+
+def on_backups(verb: str) -> Describer:
+    """Returns the describer for requests that select volumes to back up or check."""
+
+    def describer(request: BackupSelection, _find: Finder) -> AuditAction:
+        subject = ", ".join(f"volume {name}" for name in request.volumes[:_MOST_NAMES])
+        return AuditAction(f"{verb} {subject or 'everything'}", subject)
 
     return describer
 

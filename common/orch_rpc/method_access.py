@@ -210,6 +210,26 @@ _ROWS: Final = (
         audit_wording.on_destination("test", "the notification destinations"),
         _VIA_LEADER,
     ),
+    _write("Control/SetBackupTarget", Callers.ADMINS, audit_wording.set_backup_target, _LEADER),
+    # Audited if it hands out the key.
+    _write(
+        "Control/GetBackupTarget",
+        Callers.ADMINS,
+        audit_wording.get_backup_target,
+        _HERE,
+        is_write=lambda request: request.with_key,
+        retried=True,
+    ),
+    _read("Control/ListBackups", Callers.READERS, "list the backups", _LEADER, Scope.FILTERED, retried=True),
+    _write("Control/RunBackups", Callers.DEPLOYERS, audit_wording.on_backups("back up"), _VIA_LEADER, Scope.CHECKED),
+    _write(
+        "Control/CheckBackups",
+        Callers.DEPLOYERS,
+        audit_wording.on_backups("check the backups of"),
+        _VIA_LEADER,
+        Scope.CHECKED,
+    ),
+    _write("Control/ResumeBackups", Callers.ADMINS, "resume backups and schedules", _LEADER),
     _read(
         "Control/ListTraffic", Callers.READERS, "show the requests of routes", _VIA_LEADER, Scope.FILTERED, retried=True
     ),

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from orch_proto import backups_pb2 as orch__proto_dot_backups__pb2
 from orch_proto import control_pb2 as orch__proto_dot_control__pb2
 from orch_proto import node_pb2 as orch__proto_dot_node__pb2
 
@@ -199,6 +200,36 @@ class ControlStub:
                 '/orch.v1.Control/TestDestinations',
                 request_serializer=orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+                _registered_method=True)
+        self.SetBackupTarget = channel.unary_unary(
+                '/orch.v1.Control/SetBackupTarget',
+                request_serializer=orch__proto_dot_backups__pb2.SetBackupTargetRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_backups__pb2.BackupTargetResponse.FromString,
+                _registered_method=True)
+        self.GetBackupTarget = channel.unary_unary(
+                '/orch.v1.Control/GetBackupTarget',
+                request_serializer=orch__proto_dot_backups__pb2.GetBackupTargetRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_backups__pb2.BackupTargetResponse.FromString,
+                _registered_method=True)
+        self.ListBackups = channel.unary_unary(
+                '/orch.v1.Control/ListBackups',
+                request_serializer=orch__proto_dot_backups__pb2.ListBackupsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_backups__pb2.ListBackupsResponse.FromString,
+                _registered_method=True)
+        self.RunBackups = channel.unary_stream(
+                '/orch.v1.Control/RunBackups',
+                request_serializer=orch__proto_dot_backups__pb2.BackupSelection.SerializeToString,
+                response_deserializer=orch__proto_dot_node__pb2.RelayOutput.FromString,
+                _registered_method=True)
+        self.CheckBackups = channel.unary_stream(
+                '/orch.v1.Control/CheckBackups',
+                request_serializer=orch__proto_dot_backups__pb2.BackupSelection.SerializeToString,
+                response_deserializer=orch__proto_dot_node__pb2.RelayOutput.FromString,
+                _registered_method=True)
+        self.ResumeBackups = channel.unary_unary(
+                '/orch.v1.Control/ResumeBackups',
+                request_serializer=orch__proto_dot_backups__pb2.ResumeBackupsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_backups__pb2.ResumeBackupsResponse.FromString,
                 _registered_method=True)
         self.ListTraffic = channel.unary_unary(
                 '/orch.v1.Control/ListTraffic',
@@ -452,6 +483,47 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetBackupTarget(self, request, context):
+        """Tests a target for backups from every ready node, and then stores it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetBackupTarget(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListBackups(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RunBackups(self, request, context):
+        """Backs up now, and goes on if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+        One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckBackups(self, request, context):
+        """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResumeBackups(self, request, context):
+        """Ends the pause that follows a restore of the cluster.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListTraffic(self, request, context):
         """Returns the requests of each route on all nodes, which the leader keeps in memory.
         """
@@ -660,6 +732,36 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.TestDestinations,
                     request_deserializer=orch__proto_dot_control__pb2.DestinationRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.DestinationsResponse.SerializeToString,
+            ),
+            'SetBackupTarget': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetBackupTarget,
+                    request_deserializer=orch__proto_dot_backups__pb2.SetBackupTargetRequest.FromString,
+                    response_serializer=orch__proto_dot_backups__pb2.BackupTargetResponse.SerializeToString,
+            ),
+            'GetBackupTarget': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBackupTarget,
+                    request_deserializer=orch__proto_dot_backups__pb2.GetBackupTargetRequest.FromString,
+                    response_serializer=orch__proto_dot_backups__pb2.BackupTargetResponse.SerializeToString,
+            ),
+            'ListBackups': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListBackups,
+                    request_deserializer=orch__proto_dot_backups__pb2.ListBackupsRequest.FromString,
+                    response_serializer=orch__proto_dot_backups__pb2.ListBackupsResponse.SerializeToString,
+            ),
+            'RunBackups': grpc.unary_stream_rpc_method_handler(
+                    servicer.RunBackups,
+                    request_deserializer=orch__proto_dot_backups__pb2.BackupSelection.FromString,
+                    response_serializer=orch__proto_dot_node__pb2.RelayOutput.SerializeToString,
+            ),
+            'CheckBackups': grpc.unary_stream_rpc_method_handler(
+                    servicer.CheckBackups,
+                    request_deserializer=orch__proto_dot_backups__pb2.BackupSelection.FromString,
+                    response_serializer=orch__proto_dot_node__pb2.RelayOutput.SerializeToString,
+            ),
+            'ResumeBackups': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeBackups,
+                    request_deserializer=orch__proto_dot_backups__pb2.ResumeBackupsRequest.FromString,
+                    response_serializer=orch__proto_dot_backups__pb2.ResumeBackupsResponse.SerializeToString,
             ),
             'ListTraffic': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTraffic,
@@ -1583,6 +1685,168 @@ class Control:
             '/orch.v1.Control/TestDestinations',
             orch__proto_dot_control__pb2.DestinationRequest.SerializeToString,
             orch__proto_dot_control__pb2.DestinationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetBackupTarget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/SetBackupTarget',
+            orch__proto_dot_backups__pb2.SetBackupTargetRequest.SerializeToString,
+            orch__proto_dot_backups__pb2.BackupTargetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBackupTarget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/GetBackupTarget',
+            orch__proto_dot_backups__pb2.GetBackupTargetRequest.SerializeToString,
+            orch__proto_dot_backups__pb2.BackupTargetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListBackups',
+            orch__proto_dot_backups__pb2.ListBackupsRequest.SerializeToString,
+            orch__proto_dot_backups__pb2.ListBackupsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch.v1.Control/RunBackups',
+            orch__proto_dot_backups__pb2.BackupSelection.SerializeToString,
+            orch__proto_dot_node__pb2.RelayOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch.v1.Control/CheckBackups',
+            orch__proto_dot_backups__pb2.BackupSelection.SerializeToString,
+            orch__proto_dot_node__pb2.RelayOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResumeBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ResumeBackups',
+            orch__proto_dot_backups__pb2.ResumeBackupsRequest.SerializeToString,
+            orch__proto_dot_backups__pb2.ResumeBackupsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -9,6 +9,7 @@ is out of date. After a timeout, the outcome of a write is unknown.
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from orch_proto import backups_pb2 as _backups_pb2
 from orch_proto import control_pb2 as _control_pb2
 from orch_proto import node_pb2 as _node_pb2
 import abc as _abc_1
@@ -88,6 +89,18 @@ class ControlStub:
     RemoveDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
     TestDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]
     """Sends a test message to one destination, or without a name to all, and returns the results."""
+    SetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
+    """Tests a target for backups from every ready node, and then stores it."""
+    GetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
+    ListBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]
+    RunBackups: _grpc.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]
+    """Backs up now, and goes on if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+    One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+    """
+    CheckBackups: _grpc.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]
+    """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository."""
+    ResumeBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ResumeBackupsRequest, _backups_pb2.ResumeBackupsResponse]
+    """Ends the pause that follows a restore of the cluster."""
     ListTraffic: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTrafficRequest, _control_pb2.ListTrafficResponse]
     """Returns the requests of each route on all nodes, which the leader keeps in memory."""
     CallNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]
@@ -155,6 +168,18 @@ class ControlAsyncStub(ControlStub):
     RemoveDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
     TestDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.DestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
     """Sends a test message to one destination, or without a name to all, and returns the results."""
+    SetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
+    """Tests a target for backups from every ready node, and then stores it."""
+    GetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
+    ListBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]  # type: ignore[assignment]
+    RunBackups: _aio.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]  # type: ignore[assignment]
+    """Backs up now, and goes on if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+    One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+    """
+    CheckBackups: _aio.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]  # type: ignore[assignment]
+    """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository."""
+    ResumeBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.ResumeBackupsRequest, _backups_pb2.ResumeBackupsResponse]  # type: ignore[assignment]
+    """Ends the pause that follows a restore of the cluster."""
     ListTraffic: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTrafficRequest, _control_pb2.ListTrafficResponse]  # type: ignore[assignment]
     """Returns the requests of each route on all nodes, which the leader keeps in memory."""
     CallNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]  # type: ignore[assignment]
@@ -417,6 +442,54 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.DestinationsResponse, _abc.Awaitable[_control_pb2.DestinationsResponse]]:
         """Sends a test message to one destination, or without a name to all, and returns the results."""
+
+    @_abc_1.abstractmethod
+    def SetBackupTarget(
+        self,
+        request: _backups_pb2.SetBackupTargetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.BackupTargetResponse, _abc.Awaitable[_backups_pb2.BackupTargetResponse]]:
+        """Tests a target for backups from every ready node, and then stores it."""
+
+    @_abc_1.abstractmethod
+    def GetBackupTarget(
+        self,
+        request: _backups_pb2.GetBackupTargetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.BackupTargetResponse, _abc.Awaitable[_backups_pb2.BackupTargetResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListBackups(
+        self,
+        request: _backups_pb2.ListBackupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.ListBackupsResponse, _abc.Awaitable[_backups_pb2.ListBackupsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RunBackups(
+        self,
+        request: _backups_pb2.BackupSelection,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
+        """Backs up now, and goes on if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then `result`.
+        One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+        """
+
+    @_abc_1.abstractmethod
+    def CheckBackups(
+        self,
+        request: _backups_pb2.BackupSelection,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
+        """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository."""
+
+    @_abc_1.abstractmethod
+    def ResumeBackups(
+        self,
+        request: _backups_pb2.ResumeBackupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.ResumeBackupsResponse, _abc.Awaitable[_backups_pb2.ResumeBackupsResponse]]:
+        """Ends the pause that follows a restore of the cluster."""
 
     @_abc_1.abstractmethod
     def ListTraffic(

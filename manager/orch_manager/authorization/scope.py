@@ -23,6 +23,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.access.confinement import escalations
 from orch_model.volumes.anonymous import creator_key
 from orch_proto import control_pb2 as control
+from orch_proto.backups_pb2 import BackupSelection
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Volume
 from orch_proto.specs_pb2 import StackSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations
@@ -74,6 +75,7 @@ class TeamScope:
             control.ScaleServicesRequest: self._scale,
             control.CallNodesRequest: self._call_nodes,
             control.TransferVolumeRequest: self._transfer_volume,
+            BackupSelection: self._select_backups,
             control.LogsRequest: self._logs,
             control.ExecRequest: self._exec,
         }
@@ -156,6 +158,10 @@ class TeamScope:
         """Checks the named volume. The handler checks its users, and the volumes that move with it."""
         if request.HasField("start"):
             self._require_names(team, Volume, [request.start.name])
+
+    def _select_backups(self, team: str, request: BackupSelection) -> None:
+        """Checks the named volumes. Without names, the handler selects only the team's."""
+        self._require_names(team, Volume, request.volumes)
 
     def _logs(self, team: str, request: control.LogsRequest) -> None:
         if request.stack:
