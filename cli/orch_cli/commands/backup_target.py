@@ -1,0 +1,67 @@
+"""The options that say how to reach a backup target, for ``orch backup target`` and ``orch cluster restore``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from pathlib import Path
+
+from orch_cli.errors import UsageError
+from orch_compose.syntax.dotenv import EnvFileError, parse_env_file
+from orch_proto.backups_pb2 import BackupTarget
+
+
+def add_target_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that `read_target` and `read_recovery_key` read."""
+    for flag, text in (
+        ("--env-file", "for S3: a file that sets AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"),
+        ("--ca-file", "for S3: the certificate of a private CA"),
+        ("--ssh-key", "for SFTP: a private key without a passphrase"),
+        ("--known-hosts", "for SFTP: the server's keys, as ssh-keyscan prints them"),
+        ("--key-file", "the recovery key of the backups that the target has; - reads it from standard input"),
+    ):
+        parser.add_argument(flag, default="", metavar="FILE", help=text)
+
+
+def has_target_options(arguments: argparse.Namespace) -> bool:
+    """Returns whether any of those options is given."""
+    return any((arguments.env_file, arguments.ca_file, arguments.ssh_key, arguments.known_hosts, arguments.key_file))
+
+
+def read_target(url: str, arguments: argparse.Namespace) -> BackupTarget:
+    """Returns a target with its credentials. Raises `UsageError` if a file cannot be read."""
+    return BackupTarget(
+        url=url,
+        environment=_read_variables(arguments.env_file),
+        ca_pem=_read(arguments.ca_file).encode(),
+        ssh_key=_read(arguments.ssh_key).encode(),
+        known_hosts=_read(arguments.known_hosts),
+    )
+
+
+def read_recovery_key(arguments: argparse.Namespace) -> str:
+    """Returns the key in ``--key-file``, or an empty string without that option. Raises `UsageError` if it has none."""
+    words = _read(arguments.key_file).split()
+    if arguments.key_file and len(words) != 1:
+        raise UsageError(f"cannot read the recovery key from {arguments.key_file}", "it must contain only the key")
+    return "".join(words)
+
+
+def _read_variables(path: str) -> dict[str, str]:
+    try:
+        variables = parse_env_file(_read(path), os.environ)
+    except EnvFileError as error:  # its text quotes the line, which may be a secret
+        raise UsageError(f"cannot read {path}", f"line {error.line} is not valid", "write NAME='value'") from None
+    return {name: os.environ.get(name, "") if value is None else value for name, value in variables.items()}
+
+
+def _read(path: str) -> str:
+    if not path:
+        return ""
+    try:
+        return sys.stdin.read() if path == "-" else Path(path).read_text(encoding="utf-8")
+    except OSError as error:
+        raise UsageError(f"cannot read {path}", error.strerror or str(error)) from error
+    except UnicodeDecodeError as error:
+        raise UsageError(f"cannot read {path}", "it is not a text file") from error
