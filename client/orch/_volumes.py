@@ -240,6 +240,33 @@ class Volumes:
         start = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, source=source, target=node, force=force)
         return await results(self._connection, start, f"move volume {name}", on_progress)
 
+    async def restore(
+        self, name: str, *, at: int = 0, new_name: str = "", node: str = "", on_progress: OnProgress = None
+    ) -> builtins.list[calls.TransferredVolume]:
+        """Brings a volume back from the backup target, and restarts its users. The data that it replaces is kept.
+
+        Args:
+            name: the volume. Those that were saved together with it are restored too, from the same moment.
+            at: use the newest backup that is not later than this second, in Unix milliseconds. 0: the newest of all.
+            new_name: fill a new volume with this name, and change no other.
+            node: where to put the data. The default is the volume's node if that is up, or one that suits its users.
+            on_progress: receives the progress.
+
+        Returns:
+            The restored volumes. Their earlier data is in the volume ``kept_as``, or on the node ``source``.
+
+        Raises:
+            NotFound: there is no such backup.
+            AlreadyExists: `new_name` is taken.
+            FailedPrecondition: the backup cannot be read, or no node suits the volume's users.
+            ResourceExhausted: the node lacks disk space.
+            Unavailable: the restore was interrupted.
+        """
+        start = VolumeTransfer(
+            kind=VolumeTransfer.KIND_RESTORE, name=name, target=node, at_unix_ms=at, new_name=new_name
+        )
+        return await results(self._connection, start, f"restore volume {name}", on_progress)
+
     async def _ask(self, call: calls.VolumeListCall, node: str) -> builtins.list[NodeResponse]:
         return await call_nodes(self._connection, NodeCall(volume_list=call), "list the volumes", node)
 

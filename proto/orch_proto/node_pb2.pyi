@@ -2441,6 +2441,8 @@ class VolumeWriteCall(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     KEEP_AS_FIELD_NUMBER: _builtins.int
+    GROUP_ID_FIELD_NUMBER: _builtins.int
+    GROUP_SIZE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     exact: _builtins.bool
     """As in VolumeReadCall. The second report has the fingerprint."""
@@ -2449,6 +2451,9 @@ class VolumeWriteCall(_message.Message):
     needed_bytes: _builtins.int
     keep_as: _builtins.str
     """Data that is replaced becomes a kept volume with this name."""
+    group_id: _builtins.str
+    """The calls with the same ID replace their volumes together, at the first `proceed`, or not at all."""
+    group_size: _builtins.int
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -2465,10 +2470,12 @@ class VolumeWriteCall(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         backup: _backups_pb2.BackupSource | None = ...,
         keep_as: _builtins.str = ...,
+        group_id: _builtins.str = ...,
+        group_size: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "exact", b"exact", "keep_as", b"keep_as", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "exact", b"exact", "group_id", b"group_id", "group_size", b"group_size", "keep_as", b"keep_as", "labels", b"labels", "name", b"name", "needed_bytes", b"needed_bytes", "replace", b"replace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2530,7 +2537,7 @@ Global___VolumeReport: _TypeAlias = VolumeReport  # noqa: Y015
 
 @_typing.final
 class TransferredVolume(_message.Message):
-    """A volume that was exported, imported or moved. Nodes are given by their host names."""
+    """A volume that was exported, imported, moved or restored. Nodes are given by their host names."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2538,12 +2545,18 @@ class TransferredVolume(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    BACKUP_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    KEPT_AS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     source: _builtins.str
     """The node that was read, or whose copy was replaced. Empty if there is none."""
     target: _builtins.str
     """The node that was written. Empty for an export."""
     size_bytes: _builtins.int
+    backup_time_unix_ms: _builtins.int
+    """Restore: the moment of the data."""
+    kept_as: _builtins.str
+    """Restore: the volume on `target` that has the data which was there before. Empty if there was none."""
     def __init__(
         self,
         *,
@@ -2551,10 +2564,12 @@ class TransferredVolume(_message.Message):
         source: _builtins.str = ...,
         target: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
+        backup_time_unix_ms: _builtins.int = ...,
+        kept_as: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "kept_as", b"kept_as", "name", b"name", "size_bytes", b"size_bytes", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

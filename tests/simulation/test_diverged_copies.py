@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from orch_manager.api.volume_transfers import planning
-from orch_manager.api.volume_transfers.service import _Transfer
 from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, SUPERSEDED, copies_of, forget, record_found
 from orch_manager.store.transaction import Transaction
@@ -47,7 +46,7 @@ async def transfer(cluster: SimulatedCluster, kind: Any, target: str, *, name: s
     api = cluster.manager.control._transfers
     streams = WillingNodes(api.registry, api.broker)
     request = VolumeTransfer(kind=kind, name=name, source=source, target=target, force=True)
-    async for _ in streams.run(_Transfer(api, streams, request).run(AsyncMock())):
+    async for _ in streams.run(api.transfer(streams, request).run(AsyncMock())):
         pass
 
 

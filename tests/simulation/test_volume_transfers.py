@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.archives import Import
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.planning import Plan
-from orch_manager.api.volume_transfers.service import _Transfer
 from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.state import task_states
 from orch_manager.state.volume_copies import CURRENT, SUPERSEDED, copies_of, forget, record_created, record_found
@@ -196,7 +196,7 @@ async def test_a_node_cannot_attract_the_backup_of_a_service_that_excludes_it(cl
     await cluster.store.update(lambda write: record_found(write, "node1", LocalVolume(name="vault")), reason="test")
     await deploy(cluster, database(replicas=0), database("vault", volume="vault", replicas=0, on="node0"))
     api = cluster.manager.control._transfers
-    transfer = _Transfer(api, TransferStreams(api.registry, api.broker), VolumeTransfer(name="vault"))
+    transfer = Import(api._parts, TransferStreams(api.registry, api.broker), VolumeTransfer(name="vault"))
     with pytest.raises(FailedPrecondition, match="where shop_vault may not run"):
         await transfer._plan_import("", "")
     assert (await transfer._plan_import("", "node1")).target == "node1"

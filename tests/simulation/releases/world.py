@@ -10,7 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from orch_cli.output.releases import history_rows
-from orch_manager.api.volume_transfers.service import _Transfer
 from orch_model.status.problem import ClusterProblem
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.dispatcher_pb2 import TrafficReport
@@ -156,7 +155,7 @@ class World(Cluster):
         calling_as(LOCAL, "Control/TransferVolume")
         request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, target=target)
         streams: Any = _Relays(self.nodes)
-        await _Transfer(self.manager.control._transfers, streams, request).run(None)
+        await self.manager.control._transfers.transfer(streams, request).run(None)
 
 
 class _Relays:

@@ -1,0 +1,122 @@
+"""Exports a volume to the client, and imports one from it."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from typing import Any
+
+from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.planning import Plan
+from orch_manager.api.volume_transfers.transfer import FORCE_ADVICE, Transfer
+from orch_manager.dispatcher.session import END_OF_STREAM
+from orch_manager.state import task_states
+from orch_manager.state.volume_copies import (
+    SUPERSEDED,
+    UNUSED,
+    copy_on,
+)
+from orch_model.volumes.copies import must_keep
+from orch_proto import node_pb2 as calls
+from orch_proto.node_pb2 import ImageTransfer, RelayCall, RelayOutput, TransferredVolume
+from orch_proto.objects_pb2 import Node
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import (
+    Cancelled,
+    FailedPrecondition,
+    NotFound,
+)
+
+
+class Export(Transfer):
+    """Sends a copy as a tar archive."""
+
+    async def _run(self, context: Any, source: str, target: str) -> None:
+        del context, target
+        source = source or self._only(await self._holders())
+        name = self._request.name
+        node = self._name(source)
+        await self._check_access([name], source)
+        call = RelayCall(volume_read=calls.VolumeReadCall(name=name))
+        async with self._streams.open(self._what, source, call) as (reader, found):
+            copy = copy_on(self._store, name, source)
+            if copy and must_keep(copy.state):
+                await self._warn(f"the copy of {name} on {node} is not in use, but may have data that no other has")
+            elif copy and copy.state == SUPERSEDED:
+                await self._warn(f"the copy of {name} on {node} is no longer in use, and may be out of date")
+            if found.is_empty:
+                await self._warn(f"volume {name} on {node} is empty")
+            if writers := await self._read(planning.writers, name, source):
+                await self._warn(
+                    f"{planning.names(writers)} can write to {name} during the export, so the archive may be "
+                    "inconsistent; stop it first, or use the database's own backup tool"
+                )
+            reader.shown = ImageTransfer(volume=name, total_bytes=found.size_bytes)
+            reader.on_data = lambda data: self._streams.send(RelayOutput(data=data))
+            packed = await reader.step()
+            await reader.reports.get()
+        await self._warn(*packed.warnings)
+        result = TransferredVolume(name=name, source=node, size_bytes=packed.size_bytes)
+        await self._streams.send(RelayOutput(transferred=result))
+
+
+class Import(Transfer):
+    """Fills a volume from a tar archive."""
+
+    async def _plan_import(self, source: str, target: str) -> Plan:
+        name = self._request.name
+        holders = await self._holders()
+        if source and source not in holders:
+            raise NotFound(self._what, f"node {self._name(source)} has no current copy", "see `orch volume ls`")
+        if not source and holders:
+            option = "--replaces" if target else "--node"
+            source = target if target in holders else self._only(holders, option)
+        if not source and not target:
+            suitable = await self._read(planning.suitable_targets, self._what, [name], "")
+            own = self._own_node()
+            target = own if own in suitable else suitable[0]
+        plan = Plan(self._what, (name,), source or target, target or source, self._request.force, is_import=True)
+        await self._read(planning.check_replaceable, plan)  # before any advice to add --force
+        if not target:
+            await self._read(planning.check_default_target, plan)
+        copy = copy_on(self._store, name, plan.source)
+        is_unused = copy is not None and copy.state == UNUSED
+        replaces_other_data = plan.source != plan.target and not is_unused
+        if replaces_other_data and not plan.force:
+            why = f"its data is on {self._name(plan.source)}, and the import would replace that copy"
+            raise FailedPrecondition(self._what, why, FORCE_ADVICE)
+        if not task_states.node_is_up(self._store.get(Node, plan.target)):
+            advice = "to restore the volume on another node, add --node NODE --force"
+            raise FailedPrecondition(self._what, f"node {self._name(plan.target)} is down", advice)
+        await self._check(plan)
+        if plan.source != plan.target and task_states.node_is_up(self._store.get(Node, plan.source)):
+            using = await self._read(planning.users, [name], plan.source)
+            group = await self._read(planning.with_companions, name, plan.source) if using else ()
+            if others := group[1:]:
+                why = f"{planning.names(using)} also needs {', '.join(others)} on {self._name(plan.source)}"
+                raise FailedPrecondition(self._what, why, f"first run: orch volume move {name} {self._name(target)}")
+        return plan
+
+    def _own_node(self) -> str:
+        return current_call().caller.forwarded_by or self._leader.node_id
+
+    async def _run(self, context: Any, source: str, target: str) -> None:
+        plan = await self._plan_import(source, target)
+        (name,) = plan.volumes
+        with self._holds.operation() as operation_id:
+            async with AsyncExitStack() as stack:
+                writer = await self._open_writer(stack, plan, calls.VolumeWriteCall(name=name, replace=plan.force))
+                if not plan.force:  # nothing uses it, and nothing should begin to
+                    await self._holds.take(plan, operation_id)
+                writer.shown = ImageTransfer(volume=name, peer=self._name(plan.target))
+                await self._streams.send(RelayOutput(ready=True))
+                while (message := await context.read()) is not END_OF_STREAM and not message.input.end_of_data:
+                    await writer.write(message.input.data)
+                if message is END_OF_STREAM:
+                    raise Cancelled(self._what, "the client disconnected during the upload")
+                staged = await writer.step(end_of_data=True)
+                # The users have run until now, so a bad archive has cost no downtime.
+                await self._check(plan)
+                replaced = await self._stop_users(plan, operation_id)
+                is_empty = plan.source != plan.target and await self._is_unused_and_empty(name, plan.source)
+                await self._switch(plan, operation_id, [writer], is_source_empty=is_empty)
+        await self._finish(plan, {name: staged.size_bytes}, replaced)

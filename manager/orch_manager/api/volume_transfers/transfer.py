@@ -1,0 +1,252 @@
+"""The steps that exports, imports, moves and restores share.
+
+A node, the leader or the client can fail at any point, and the volume must then still have its data. So new data goes
+to a staging directory first, and one write to the store switches to it. Whatever can be checked while the volume's
+users still run is checked before they are stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from orch_manager.api.threads import in_thread
+from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.holds import Holds
+from orch_manager.api.volume_transfers.planning import Plan
+from orch_manager.api.volume_transfers.streams import NodeEnd, TransferStreams
+from orch_manager.authorization.lookup import resolve
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.dispatcher.node_liveness import SessionRegistry
+from orch_manager.errors import translate_errors
+from orch_manager.relay.broker import RelayBroker
+from orch_manager.state import task_states
+from orch_manager.state.volume_copies import (
+    UNUSED,
+    copies_of,
+    copy_on,
+    current_copies,
+    node_name,
+    require_deletable,
+)
+from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import slot_of
+from orch_model.services.restart import stop_wait_ms
+from orch_model.volumes.drivers import VOLUME_NAME
+from orch_proto import defaults
+from orch_proto import node_pb2 as calls
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.node_pb2 import RelayCall, RelayOutput, TransferredVolume
+from orch_proto.objects_pb2 import Node, Task
+from orch_rpc.audit_wording import transfer_name
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    from_call_error,
+)
+from orch_support import loggers
+
+_log = loggers.get("volumes")
+_Result = TypeVar("_Result")
+_POLL_S: Final = 0.05
+FORCE_ADVICE: Final = "to replace that data, add --force"
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderParts:
+    """What all transfers of a manager use."""
+
+    registry: SessionRegistry
+    broker: RelayBroker
+    node_calls: NodeCallClient
+    holds: Holds
+    node_id: str
+
+
+class Transfer(ABC):
+    """One call."""
+
+    def __init__(self, leader: LeaderParts, streams: TransferStreams, request: VolumeTransfer) -> None:
+        self._leader = leader
+        self._store = leader.registry.store
+        self._holds = leader.holds
+        self._streams = streams
+        self._request = request
+        self._kind = request.KIND_MOVE if request.kind == request.KIND_EVACUATE else request.kind
+        self._verb = transfer_name(VolumeTransfer(kind=self._kind))
+        self._what = f"cannot {self._verb} volume {request.name}"
+        self._name = partial(node_name, self._store)
+
+    async def run(self, context: Any) -> None:
+        """Checks the request and carries it out. `context` is the client's call."""
+        request = self._request
+        with translate_errors(self._what):
+            await self._store.read_barrier()
+        source = resolve(self._store, Node, request.source).id if request.source else ""
+        target = resolve(self._store, Node, request.target).id if request.target else ""
+        if request.kind != request.KIND_EVACUATE:
+            await self._check_name(request.name)
+        await self._run(context, source, target)
+
+    @abstractmethod
+    async def _run(self, context: Any, source: str, target: str) -> None:
+        """Does the work. `source` and `target` are the IDs of the nodes that the request names, or empty."""
+
+    async def _check_name(self, name: str) -> None:
+        if not VOLUME_NAME.match(name):
+            advice = "use a letter or digit followed by letters, digits, _ . or -"
+            raise InvalidArgument(self._what, f"{name!r} is not a valid volume name", advice)
+        await self._check_access([name])
+
+    # ---- which copy ----------------------------------------------------------------------------------
+
+    async def _read(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
+        return await in_thread(self._store, lambda: function(self._store, *arguments))
+
+    async def _check_access(self, volumes: Sequence[str], *node_ids: str) -> None:
+        await self._read(planning.check_access, current_call().caller, self._kind, volumes, *node_ids)
+
+    async def _holders(self) -> list[str]:
+        """Returns the nodes that have the volume's data. Anonymous volumes, for example, are not on record."""
+        name = self._request.name
+        node_calls = self._leader.node_calls
+        if copies_of(self._store, name):
+            return [copy.node_id for copy in current_copies(self._store, name)]
+        listing = calls.NodeCall(volume_list=calls.VolumeListCall(name=name))
+        responses = await node_calls.call_all(node_calls.ready_nodes(), listing)
+        return [each.node_id for each in responses if any(v.name == name for v in each.result.volume_list.volumes)]
+
+    async def _listed(self, name: str, node_id: str) -> Sequence[calls.LocalVolume]:
+        """Returns what a node's disk has under a name. The record may not know it yet."""
+        result = await self._leader.node_calls.ask(node_id, calls.NodeCall(volume_list=calls.VolumeListCall(name=name)))
+        if result.HasField("error"):
+            raise from_call_error(result.error.code, result.error.message)
+        return [volume for volume in result.volume_list.volumes if volume.name == name]
+
+    async def _is_unused_and_empty(self, name: str, node_id: str) -> bool:
+        copy = copy_on(self._store, name, node_id)
+        if copy is None or copy.state != UNUSED:
+            return False
+        try:
+            return all(volume.is_empty for volume in await self._listed(name, node_id))
+        except OrchError:
+            return False
+
+    def _only(self, holders: Sequence[str], option: str = "--from") -> str:
+        if len(holders) == 1:
+            return holders[0]
+        others = [copy.node_id for copy in copies_of(self._store, self._request.name)]
+        if not holders and not others:
+            raise NotFound(self._what, "no node has it", "`orch volume ls` lists the volumes")
+        nodes = ", ".join(sorted(map(self._name, holders or others)))
+        why = f"it has copies on {nodes}" if holders else f"it has only copies that are no longer in use, on {nodes}"
+        raise FailedPrecondition(self._what, why, f"choose one with {option} NODE")
+
+    async def _warn(self, *texts: str) -> None:
+        for text in texts:
+            await self._streams.send(RelayOutput(warning=text))
+
+    # ---- writing a copy ------------------------------------------------------------------------------
+
+    async def _check(self, plan: Plan) -> None:
+        await self._check_access(plan.volumes, plan.source, plan.target)
+        await self._read(planning.check_replaceable, plan)
+        await self._read(planning.check_users, plan)
+        await self._read(planning.check_quota, plan)
+        await self._read(planning.check_target, plan)
+
+    async def _open_writer(self, stack: AsyncExitStack, plan: Plan, call: calls.VolumeWriteCall) -> NodeEnd:
+        node = self._name(plan.target)
+        async with AsyncExitStack() as attempt:
+            opening = self._streams.open(plan.what, plan.target, RelayCall(volume_write=call))
+            writer, present = await attempt.enter_async_context(opening)
+            require_deletable(
+                self._store, plan.what, call.name, plan.target, await self._listed(call.name, plan.target)
+            )
+            if not present.is_empty and not call.replace:
+                raise FailedPrecondition(plan.what, f"the copy of {call.name} on {node} is not empty", FORCE_ADVICE)
+            stack.push_async_exit(attempt.pop_all())
+        if not present.is_empty and not plan.force:
+            self._streams.say(f"The superseded copy of {call.name} on {node} is replaced once the new one is verified.")
+        return writer
+
+    async def _stop_users(self, plan: Plan, operation_id: str) -> list[tuple[Task, str]]:
+        """Holds the copies, and waits until no program on a reachable node has them mounted."""
+        replaced = await self._holds.take(plan, operation_id)
+        clock = self._leader.registry.clock
+        if replaced:
+            self._streams.say(f"Stopping {planning.names([task for task, _ in replaced])}")
+        started_s = clock.monotonic_s()
+        while True:
+            up = [each for each in (plan.source, plan.target) if task_states.node_is_up(self._store.get(Node, each))]
+            using = await self._read(planning.users, plan.volumes, *up)
+            if not using:
+                return replaced
+            if any(map(task_states.should_run, using)):  # a node has restarted it while it was disconnected
+                replaced += await self._holds.take(plan, operation_id)
+            if clock.monotonic_s() - started_s > 2 * max(map(stop_wait_ms, using)) / 1000:
+                raise FailedPrecondition(plan.what, f"{planning.names(using)} does not stop", "check it with orch ps")
+            await asyncio.sleep(_POLL_S)
+
+    async def _switch(
+        self, plan: Plan, operation_id: str, writers: Sequence[NodeEnd], *, is_source_empty: bool = False
+    ) -> None:
+        await self._holds.prepare_switch(plan, operation_id)
+        for writer in writers:
+            await writer.step()
+        await self._holds.switch(plan, operation_id, is_source_empty=is_source_empty)
+
+    async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
+        """Reports the result, and waits until the tasks that were running run again."""
+        source = self._name(plan.source) if plan.source != plan.target else ""
+        target = self._name(plan.target)
+        for name, size_bytes in sizes.items():
+            _log.info("volume.switched", volume=name, source=source, target=target, bytes=size_bytes, by=self._verb)
+            result = TransferredVolume(name=name, source=source, target=target, size_bytes=size_bytes)
+            await self._streams.send(RelayOutput(transferred=result))
+        awaited = [(task, new) for task, new in replaced if task.status.state == task_states.RUNNING]
+        if awaited:
+            self._streams.say(f"Starting {planning.names([task for task, _ in awaited])} on {target}")
+        clock = self._leader.registry.clock
+        deadline_s = clock.monotonic_s() + defaults.VOLUME_TRANSFER_IDLE_MS / 1000
+        for stopped, task_id in awaited:
+            task = _replacement(self._store, stopped, task_id)
+            while task and _is_starting(task) and clock.monotonic_s() <= deadline_s:
+                await asyncio.sleep(_POLL_S)
+                task = _replacement(self._store, stopped, task.id)
+            if task and _has_not_started(task):
+                problem = f"{planning.names([task])} has not started: {task.status.error or task.status.message}"
+                if not task.slot:  # the task of a global service, whose copy was replaced
+                    await self._warn(problem)
+                    continue
+                what = f"volume {', '.join(sizes)} is now on {target}, but its users are not running"
+                raise FailedPrecondition(what, problem, f"see orch ps {task.service_name}")
+
+
+def _replacement(reader: StoreReader, stopped: Task, task_id: str) -> Task | None:
+    """Returns the task that replaces a stopped one. A pod that follows the data discards it, and creates another."""
+    task = reader.get(Task, task_id)
+    if task and (task_states.should_run(task) or task_states.has_failed(task)):
+        return task
+    in_slot = reader.find(Task, slot=(stopped.service_id, slot_of(stopped)))
+    return next(filter(task_states.should_run, in_slot), None)
+
+
+def _has_run(task: Task) -> bool:
+    return task.status.state >= task_states.RUNNING
+
+
+def _has_not_started(task: Task) -> bool:
+    return task_states.has_failed(task) or (task_states.should_run(task) and not _has_run(task))
+
+
+def _is_starting(task: Task) -> bool:
+    return task_states.should_run(task) and not _has_run(task) and not task.status.unschedulable
