@@ -2822,6 +2822,7 @@ class ClusterInfoResponse(_message.Message):
     VOLUMES_WITHOUT_USABLE_COPY_FIELD_NUMBER: _builtins.int
     UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
+    UNCOPIED_IMAGES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -2880,6 +2881,10 @@ class ClusterInfoResponse(_message.Message):
     def troubled_backups(self) -> _containers.RepeatedCompositeFieldContainer[_backups_pb2.BackupRecord]:
         """The first few that the caller may see, of those that have failed, are damaged or are overdue."""
 
+    @_builtins.property
+    def uncopied_images(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncopiedImage]:
+        """The first few. Members of teams get none."""
+
     def __init__(
         self,
         *,
@@ -2908,14 +2913,46 @@ class ClusterInfoResponse(_message.Message):
         volumes_without_usable_copy: _abc.Iterable[_builtins.str] | None = ...,
         upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
+        uncopied_images: _abc.Iterable[Global___UncopiedImage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
+
+@_typing.final
+class UncopiedImage(_message.Message):
+    """An image in use that no registry has, and that the leader has failed to copy to a second node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    name: _builtins.str
+    node_id: _builtins.str
+    """The node that has it."""
+    why: _builtins.str
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        why: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "node_id", b"node_id", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UncopiedImage: _TypeAlias = UncopiedImage  # noqa: Y015
 
 @_typing.final
 class UpgradeFinding(_message.Message):

@@ -2230,20 +2230,24 @@ class ImageFetchCall(_message.Message):
     REFERENCE_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     TAGGED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    KEEPS_NAMES_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     image_id: _builtins.str
     tagged_at_unix_ms: _builtins.int
     """When the tag was assigned on the node that has the image."""
+    keeps_names: _builtins.bool
+    """Fetches it as for a task: it does not take `reference` away from a newer image."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         image_id: _builtins.str = ...,
         tagged_at_unix_ms: _builtins.int = ...,
+        keeps_names: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "reference", b"reference", "tagged_at_unix_ms", b"tagged_at_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "keeps_names", b"keeps_names", "reference", b"reference", "tagged_at_unix_ms", b"tagged_at_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -109,7 +109,7 @@ class ImageStreams:
             await fetching
         finally:
             fetching.cancel()
-        if "@" not in call.reference:
+        if "@" not in call.reference and not call.keeps_names:
             # The user chose this image, so it replaces even one that was tagged later on this node.
             await asyncio.to_thread(self._images.tag, call.image_id, call.reference, call.tagged_at_unix_ms)
         fetched = image_summary(await asyncio.to_thread(self._images.resolve, call.image_id), self._node())

@@ -70,6 +70,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_deploys(snapshot, services),
         *_faults(snapshot),
         *_ignored_devices(snapshot),
+        *_uncopied_images(snapshot),
         *_volumes(snapshot),
     ]
     unique = {each.key: each for each in found}.values()
@@ -81,7 +82,7 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
     is_down = node.id in snapshot.down
     is_drained = node.spec.availability == NODE_AVAILABILITY_DRAIN
     # A drained node that is down is under maintenance.
-    needs_attention = not is_drained if is_down else bool(node_problems(node))
+    needs_attention = not is_drained if is_down else bool(node_problems(node)) or node.status.restored
     if not needs_attention and not is_lost_manager:
         return None
     name = snapshot.node_name(node.id)
@@ -114,6 +115,11 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         command = "orch cluster info"
         if snapshot.info.cluster.spec.autolock:
             advice += " After a restart, run `orch cluster unlock` on it."
+    elif node.status.restored:
+        summary = "has not connected since the restore"
+        cause = "its state and that of its tasks come from the backup"
+        advice = f"If it does not reconnect, join it again. If it is gone for good, run `orch node rm --force {name}`."
+        command = "orch cluster token worker"
     else:
         severity = _WARNING
         summary = "cannot start tasks"
@@ -258,6 +264,20 @@ def _faults(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             key = f"{kind}/{name}/fault"
             stack = name if kind == "stack" else ""
             yield ClusterProblem(key, _WARNING, kind, name, "is faulted", fault, FAULT_ADVICE, command, stack=stack)
+
+
+def _uncopied_images(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    for image in snapshot.info.uncopied_images:
+        yield ClusterProblem(
+            f"image/{image.id}",
+            _WARNING,
+            "node",
+            snapshot.node_name(image.node_id),
+            f"has the only copy of the image {image.name}",
+            image.why,
+            "orch keeps trying. Make room on another node, or push the image to a registry and deploy it from there.",
+            "orch system df",
+        )
 
 
 def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:

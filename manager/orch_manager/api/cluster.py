@@ -22,6 +22,7 @@ from orch_manager.errors import explain, sees_datastore
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
+from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import queries
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
@@ -46,6 +47,7 @@ _PART_BYTES: Final = 1024 * 1024
 #: How many faulted objects the cluster's status names.
 _FAULT_WARNINGS: Final = 10
 _LEFT_BEHIND_VOLUMES: Final = 100
+_UNCOPIED_IMAGES: Final = 20
 _UPGRADE_FINDINGS: Final = 50
 
 
@@ -56,6 +58,7 @@ class ClusterApi:
         store: the cluster state.
         leader: tracks the current leader.
         census: counts the tasks.
+        image_copies: knows the images that are on only one node.
         clock: the time source.
         node_id: this manager's node.
         version: the orch version.
@@ -67,6 +70,7 @@ class ClusterApi:
         store: Store,
         leader: LeaderTracker,
         census: Census,
+        image_copies: ImageCopies,
         *,
         clock: Clock,
         node_id: str,
@@ -76,6 +80,7 @@ class ClusterApi:
         self._store = store
         self._leader = leader
         self._census = census
+        self._image_copies = image_copies
         self._clock = clock
         self._node_id = node_id
         self._version = version
@@ -201,6 +206,8 @@ class ClusterApi:
             response.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
             response.no_leader_reason, response.no_leader_advice = self._leader.no_leader_reason(current_call().caller)
             response.tolerates = 0
+        if not current_call().caller.team:
+            response.uncopied_images.extend(self._image_copies.uncopied()[:_UNCOPIED_IMAGES])
         response.warnings.extend(self._warnings(response))
         return response
 

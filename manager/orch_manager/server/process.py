@@ -58,6 +58,7 @@ from orch_manager.notifications.notifier import Notifier
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, ObjectCollector, RaftObserver, StateCollector
 from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.relay.image_delivery import ImageDelivery
 from orch_manager.relay.permits import NodePermits
 from orch_manager.relay.service import RelayService
@@ -184,10 +185,13 @@ class Manager:
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
         peers = Peers(self._channels.get) if self._channels is not None else None
         self._census = Census(self.store)
+        permits = NodePermits()
+        image_copies = ImageCopies(self.store, calls, broker, permits, self._clock)
         cluster = ClusterApi(
             self.store,
             self.leader,
             self._census,
+            image_copies,
             clock=self._clock,
             node_id=options.node_id,
             version=options.version,
@@ -210,6 +214,7 @@ class Manager:
                 "upgrade": self._converter.run,
                 "volume-holds": transfers.holds.release_abandoned,
                 "volume-inventory": inventory.run,
+                "image-copies": image_copies.run,
                 "notifications": self.notifier.run,
                 "certificates": self.issuer.run,
                 "atomic-releases": AtomicRollbacks(self.store, stacks, self._clock).run,
@@ -217,7 +222,6 @@ class Manager:
         )
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
-        permits = NodePermits()
         delivery = ImageDelivery(self.store, broker, calls, permits)
         self._relays = RelayService(self.store, broker, delivery, permits)
         self.control = ControlService(

@@ -36,6 +36,12 @@ DAEMON_RESTART_GRACE_MS: Final = _group.add(
 RESTORED_NODE_GRACE_MS: Final = _group.add(
     "wait for a node after a restore", 600_000, "ms", "default", "time to rejoin it before its tasks are replaced"
 )
+IMAGE_COPIES_CHECK_MS: Final = _group.add(
+    "check that a built image is on two nodes", 600_000, "ms", "default", "also when one of them goes down"
+)
+IMAGE_COPY_RETRY_MS: Final = _group.add(
+    "retry of a built image's second copy", 60_000, "ms", "default", "each attempt may transfer the whole image"
+)
 HEARTBEAT_GRACE_PERIODS_UNKNOWN: Final = _group.add(
     "heartbeats missed after a change of leader",
     6,

@@ -1,0 +1,156 @@
+"""Keeps each image that no registry has on two nodes (decision 99).
+
+Only the nodes know which images they have. The leader asks them, and remembers the answers for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.permits import NodePermits
+from orch_manager.releases.local_images import local_images
+from orch_manager.state.image_sources import sources_first
+from orch_manager.state.task_states import unschedulable_reason
+from orch_manager.store.store import Store
+from orch_model.compatibility import is_newer
+from orch_proto import defaults
+from orch_proto.control_pb2 import UncopiedImage
+from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, NodeCall, RelayCall
+from orch_proto.objects_pb2 import Node, Service, Stack
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_rpc.errors import OrchError, Unavailable, from_call_error
+from orch_support import loggers
+
+_log = loggers.get("images")
+_COPIES: Final = 2
+#: The pause before each round. The tasks of a deploy often make the second copy meanwhile.
+_SETTLE_S: Final = 3.0
+_TARGETS_PER_ATTEMPT: Final = 3
+#: Other images wait no longer than this. The node continues, and a later attempt finds the copy.
+_FETCH_TIMEOUT_S: Final = 600.0
+#: A node of this version would move the image's name, even if that belongs to a newer image there.
+_LAST_VERSION_THAT_TAGS: Final = "0.1.0"
+
+
+class ImageCopies:
+    """The leader's service that has a second node fetch an image which only one has."""
+
+    def __init__(
+        self, store: Store, calls: NodeCallClient, broker: RelayBroker, permits: NodePermits, clock: Clock
+    ) -> None:
+        self._store = store
+        self._calls = calls
+        self._broker = broker
+        self._permits = permits
+        self._clock = clock
+        #: By image ID: the IDs of the nodes that had it, and when to ask again.
+        self._holders: dict[str, set[str]] = {}
+        self._due_s: dict[str, float] = {}
+        self._failures: dict[str, UncopiedImage] = {}
+
+    def uncopied(self) -> list[UncopiedImage]:
+        """Returns the images that no second node has taken."""
+        return list(self._failures.values())
+
+    async def run(self) -> None:
+        """Checks the images after each change to services or nodes. Runs while this manager leads."""
+        signal = self._store.signal(Service, Stack, Node)
+        try:
+            while not signal.closed:
+                await asyncio.sleep(_SETTLE_S)
+                signal.take()
+                try:
+                    await self._check_all()
+                except Exception as error:  # an image must not stop the leader
+                    _log.exception("image.check_failed", error)
+                now_s = self._clock.monotonic_s()
+                await signal.wait(min((due_s - now_s for due_s in self._due_s.values()), default=None))
+        finally:
+            signal.close()
+            for image_id in list(self._due_s):
+                self._forget(image_id)
+
+    async def _check_all(self) -> None:
+        names: dict[str, str] = {}
+        if len(self._store.all(Node)) >= _COPIES:
+            names = await self._store.read_in_thread("", partial(local_images, self._store))
+        for image_id in self._due_s.keys() - names.keys():
+            self._forget(image_id)
+        if not names:
+            return
+        ready = {node.id for node in await self._calls.nodes_to_call(None)}
+        for image_id, name in names.items():
+            is_due = self._due_s.get(image_id, 0) <= self._clock.monotonic_s()
+            if is_due or not self._holders[image_id] <= ready:
+                await self._check(image_id, name)
+
+    def _forget(self, image_id: str) -> None:
+        del self._due_s[image_id]
+        del self._holders[image_id]
+        self._failures.pop(image_id, None)
+
+    async def _check(self, image_id: str, name: str) -> None:
+        holders = await self._find_holders(image_id)
+        failure = None
+        if len(holders) == 1:
+            source = holders[0]
+            for target in _targets(self._calls.ready_nodes(), source):
+                try:
+                    await self._fetch(target, image_id, name)
+                except OrchError as error:
+                    _log.warning("image.copy_failed", image=name, node=target.id, error=error)
+                    why = f"{target.description.hostname} could not take a copy: {error.why or error.what}"
+                    failure = UncopiedImage(id=image_id, name=name, node_id=source.id, why=why)
+                else:
+                    _log.info("image.copied", image=name, node=target.id)
+                    holders.append(target)
+                    failure = None
+                    break
+        if failure is None:
+            self._failures.pop(image_id, None)
+        else:
+            self._failures[image_id] = failure
+        wait_ms = defaults.IMAGE_COPIES_CHECK_MS if len(holders) >= _COPIES else defaults.IMAGE_COPY_RETRY_MS
+        self._holders[image_id] = {node.id for node in holders}
+        self._due_s[image_id] = self._clock.monotonic_s() + wait_ms / 1000
+
+    async def _find_holders(self, image_id: str) -> list[Node]:
+        """Returns up to two nodes that have an image. Those that had it last time are asked first."""
+        known = self._holders.get(image_id, set())
+        nodes = sorted(sources_first(self._calls.ready_nodes()), key=lambda node: node.id not in known)
+        found: set[str] = set()
+        call = NodeCall(image_inspect=ImageInspectCall(reference=image_id))
+        async for responses in self._calls.call_in_waves(nodes, call):
+            found.update(each.node_id for each in responses if each.result.image_inspect.image.id == image_id)
+            if len(found) >= _COPIES:
+                break
+        return [node for node in nodes if node.id in found][:_COPIES]
+
+    async def _fetch(self, node: Node, image_id: str, name: str) -> None:
+        what = f"cannot copy the image {name}"
+        call = RelayCall(image_fetch=ImageFetchCall(reference=name, image_id=image_id, keeps_names=True))
+        try:
+            with self._permits.permitting(node.id, call):
+                async with asyncio.timeout(_FETCH_TIMEOUT_S), self._broker.open(node.id, call) as relay:
+                    async for output in relay.outputs():
+                        if output.HasField("error"):
+                            raise from_call_error(output.error.code, output.error.message)
+                        if output.HasField("result"):
+                            return
+        except TimeoutError as error:
+            raise Unavailable(what, f"it took more than {_FETCH_TIMEOUT_S:g} s") from error
+        raise Unavailable(what, "the transfer was interrupted")
+
+
+def _targets(ready: Sequence[Node], source: Node) -> list[Node]:
+    """Returns the nodes to try. Managers come first, because they may read every image anyway."""
+    others = (node for node in ready if node.id != source.id)
+    able = [node for node in others if is_newer(node.description.engine.version, _LAST_VERSION_THAT_TAGS)]
+    able.sort(key=lambda node: (node.role != NODE_ROLE_MANAGER, bool(unschedulable_reason(node)), node.id))
+    return able[:_TARGETS_PER_ATTEMPT]
