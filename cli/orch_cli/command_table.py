@@ -225,6 +225,16 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand("volume:RM", "Remove volumes and their data", aliases=("remove",)),
         },
     ),
+    "backup": CommandGroup(
+        "Manage backups of volumes and the cluster",
+        {
+            "target": Subcommand("backup:TARGET", "Show or set where backups go"),
+            "ls": Subcommand("backup:LS", "List the last backups, or all those of a volume", aliases=("list",)),
+            "run": Subcommand("backup:RUN", "Back up now"),
+            "check": Subcommand("backup:CHECK", "Read and verify the backups at the target"),
+            "resume": Subcommand("backup:RESUME", "Resume backups and schedules after a restore of the cluster"),
+        },
+    ),
     "team": CommandGroup(
         "Manage teams and what their stacks may use",
         {

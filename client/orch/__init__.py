@@ -4,6 +4,7 @@ Start with `connect`. The names in ``__all__`` are the public interface, and eve
 """
 
 import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
+from orch._backups import Backups
 from orch._builds.transports import build_locally
 from orch._client import Client, connect, connect_control
 from orch._cluster import ClusterHandle
@@ -77,6 +78,7 @@ from orch_rpc.errors import (
 __all__ = [
     "DEFAULT_CONTEXT",
     "AlreadyExists",
+    "Backups",
     "Build",
     "BuildEvent",
     "BuildEventKind",

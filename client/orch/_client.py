@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import grpc.aio
 
+from orch._backups import Backups
 from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection, Metadata, check_socket
 from orch._connection.contexts import Context
@@ -74,6 +75,7 @@ class Client:
         self.networks: Networks = Networks(connection)
         self.routes: Routes = Routes(connection)
         self.volumes: Volumes = Volumes(connection)
+        self.backups: Backups = Backups(connection)
         self.images: Images = Images(connection)
         self.registries: Registries = Registries(connection)
         self.teams: Teams = Teams(connection)

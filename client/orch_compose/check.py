@@ -5,7 +5,7 @@ Each file is checked before merging, so that every message points to a line that
 
 from __future__ import annotations
 
-from orch_compose.attributes.from_settings import PORT_CHECK, X_ORCH
+from orch_compose.attributes.from_settings import PORT_CHECK, VOLUME_X_ORCH, X_ORCH
 from orch_compose.attributes.service import HEALTHCHECK
 from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Shape, Support, Table, find
@@ -57,6 +57,8 @@ def _advice(key: str, table: Table) -> str:
     """Says what to do about a key that the table lacks."""
     if key in X_ORCH:
         return "move it to the service's x-orch"
+    if key in VOLUME_X_ORCH:
+        return "move it to the x-orch of a volume in the top-level `volumes:`"
     if table is HEALTHCHECK and key in PORT_CHECK:
         return "move it to x-orch.healthcheck"
     if table is PORT_CHECK and key in HEALTHCHECK:

@@ -10,6 +10,7 @@ from typing import Any, Final
 import yaml
 
 from orch_compose.service.resources import BY_DEVICE
+from orch_model.backups.policies import record_name
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.field_values import spelled
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
@@ -76,7 +77,8 @@ class _Writer:
 
     def _declare(self, section: str, name: str, implied: VolumeSpec | None = None) -> str:
         """Adds a top-level entry, and returns its key. What the stack neither owns nor implies is external."""
-        spec = next((item for item in getattr(self._stack, section) if item.annotations.name == name), implied)
+        owned = getattr(self._stack, section)
+        spec = next((item for item in owned if item.annotations.name == record_name(name)), implied)
         key = re.sub(r"[^\w.-]+", "-", self._key(name))
         entry: _Table = _table(spec) if spec else {"external": True}
         if spec and section in ("secrets", "configs"):

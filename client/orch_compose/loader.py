@@ -161,8 +161,9 @@ def build_stack(
         else:
             spec.networks.append(networks[key])
     for key in sorted(project.used_volumes):
-        # A name with placeholders expands to many volumes, which nodes create on demand.
-        if not project.volumes[key].external and not has_placeholder(project.volumes[key].name):
+        # A name with placeholders expands to many volumes, which nodes create. It is stored only for a backup.
+        is_stored = volumes[key].HasField("backup") or not has_placeholder(project.volumes[key].name)
+        if is_stored and not project.volumes[key].external:
             spec.volumes.append(volumes[key])
     spec.external_secrets.extend(sorted(item.name for item in project.secrets.values() if item.external))
     spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))

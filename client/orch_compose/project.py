@@ -9,10 +9,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from orch_compose.backups import read_backup
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.report import Cause, Report
 from orch_compose.syntax.view import MappingView
+from orch_model.backups.policies import record_name
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import (
     CLOUD_METADATA,
@@ -279,13 +281,14 @@ def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
     specs = {}
     for key, view in root.named("volumes"):
         item = _read_definition(view, key, project.stack, placeholders=True)
-        _reject_with_external(view, item, ("driver", "driver_opts", "labels"))
+        _reject_with_external(view, item, ("driver", "driver_opts", "labels", "x-orch"))
         driver = _read_volume_driver(view, key, project)
         if driver.options or driver.name != drivers.LOCAL:
             project.volume_drivers[key] = driver
         project.volumes[key] = item
-        annotations = Annotations(name=item.name, labels=project.labels(item.labels))
+        annotations = Annotations(name=record_name(item.name), labels=project.labels(item.labels))
         specs[key] = VolumeSpec(annotations=annotations, driver=driver.name, driver_options=driver.options)
+        read_backup(view, specs[key])
     return specs
 
 

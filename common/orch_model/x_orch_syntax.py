@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import reduce
 from typing import Any, Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
@@ -16,7 +17,7 @@ from google.protobuf.message import Message
 from orch_support.text import parse_boolean
 from orch_support.units import format_duration_ms, format_share, parse_duration_ms, parse_share
 
-_BEFORE_A_KEY: Final = re.compile(r"[\s,](?=[\w-]+=)")
+_BEFORE_A_KEY: Final = re.compile(r"[\s,](?=[\w.-]+=)")
 
 
 class YamlMapping(Protocol):
@@ -155,12 +156,19 @@ class Choice(Syntax):
 
 
 class Part(NamedTuple):
-    """A key of a `Group`, and the field of its message."""
+    """A key of a `Group`, and the field of its message. Both have dots if they are nested."""
 
     name: str
     field: str
     syntax: Syntax
     help: str
+
+    def read(self, mapping: YamlMapping) -> Any:
+        """Returns its value in the group's mapping."""
+        *parents, key = self.name.split(".")
+        for parent in parents:
+            mapping = mapping.view(parent)
+        return self.syntax.read(mapping, key)
 
 
 class Group(Syntax):
@@ -197,7 +205,7 @@ class Group(Syntax):
         if not mapping.has(key):
             return None
         inner = mapping.view(key)
-        values = {name: part.syntax.read(inner, name) for name, part in self.parts.items()}
+        values = {name: part.read(inner) for name, part in self.parts.items()}
         if self.main_is_phrase and values[self._main] is None:
             values[self._main] = self.parts[self._main].syntax.read(mapping, key)
         return self._message(values)
@@ -207,7 +215,8 @@ class Group(Syntax):
         message.CopyFrom(self.defaults)
         for name, value in values.items():
             if value is not None:
-                setattr(message, self.parts[name].field, value)
+                *parents, field = self.parts[name].field.split(".")
+                setattr(reduce(getattr, parents, message), field, value)
         return message
 
 

@@ -11,7 +11,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter, add_target_node
 from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Column, Listing, add_list_options, labels_text, print_listing
-from orch_cli.output.units import format_size, format_time
+from orch_cli.output.units import format_ago, format_size, format_time
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume, PruneFilter
 from orch_support.text import natural_key
@@ -49,6 +49,7 @@ VOLUMES: Final = Listing[LocalVolume](
         Column("Node", "NODE", lambda volume: volume.node_hostname or volume.node_id),
         Column("Size", "SIZE", _size),
         Column("State", "STATE", lambda volume: "unreachable" if volume.is_unseen else copy_state(volume)),
+        Column("Backup", "LAST BACKUP", lambda volume: format_ago(volume.last_backup_unix_ms) or "none"),
         Column("Users", "USERS", _users),
     ),
     quiet="Name",

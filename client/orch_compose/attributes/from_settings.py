@@ -1,4 +1,4 @@
-"""The attributes under a service's ``x-orch``. They follow from the rows in `orch_model.x_orch_settings`."""
+"""The attributes under ``x-orch``. Those of a service follow from the rows in `orch_model.x_orch_settings`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from orch_compose.schema import (
     Table,
     supported,
 )
+from orch_model.backups.policies import BACKUP
 from orch_model.x_orch_settings import SETTINGS, OwnParser, Setting
 from orch_model.x_orch_syntax import Group
 
@@ -51,3 +52,14 @@ def _attribute(setting: Setting) -> Attribute:
 
 
 X_ORCH: Final[Table] = {name: _attribute(setting) for name, setting in SETTINGS.items()}
+_BACKUP: Final[Table] = {name: supported(note=part.help) for name, part in BACKUP.parts.items() if "." not in name}
+_KEEP: Final[Table] = {
+    name.removeprefix("keep."): supported(note=part.help) for name, part in BACKUP.parts.items() if name not in _BACKUP
+}
+VOLUME_X_ORCH: Final[Table] = {
+    "backup": supported(
+        SCALAR | Shape.TABLE,
+        "backs the volume up at the times of a cron expression; see [backups.md](backups.md)",
+        {**_BACKUP, "keep": supported(Shape.TABLE, "how many backups stay; it replaces all of the default", _KEEP)},
+    ),
+}

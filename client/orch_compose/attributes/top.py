@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_compose.attributes.from_settings import VOLUME_X_ORCH
 from orch_compose.attributes.service import SERVICE
 from orch_compose.schema import (
     EXTENSION,
@@ -68,6 +69,7 @@ VOLUME: Final[Table] = {
         note="type, device and o: NFS, CIFS, tmpfs, block devices, binds; see [volumes.md](volumes.md)",
     ),
     "labels": supported(LABELS),
+    "x-orch": supported(Shape.TABLE, "orch's own settings", VOLUME_X_ORCH),
     "x-cluster-spec": warn("cluster volumes (CSI) are not part of orch"),
     "x-": EXTENSION,
 }

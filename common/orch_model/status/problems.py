@@ -9,6 +9,7 @@ from typing import Final, get_args
 
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
+from orch_model.status.backup_problems import backup_problems
 from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration, expiry, sentence
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
@@ -63,6 +64,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_managers(snapshot, nodes),
         *_etcd(snapshot),
         *upgrade_problems(snapshot),
+        *backup_problems(snapshot),
         *nodes.values(),
         *_certificates(snapshot, nodes),
         *services,

@@ -24,6 +24,7 @@ def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
         "node": volume.node_hostname or volume.node_id,
         "state": "unreachable" if is_unreachable else copy_state(volume),
         "users": list(volume.users or volume.used_by),
+        "backup": volume.last_backup_unix_ms,
         "damage": volume.damage,
         "type": volume.options.get("type", ""),
         "size": volume.size_bytes if volume.HasField("size_bytes") and not volume.options else None,

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.backups import backup_labels, check_backups, drop_backup_labels, write_backup_labels
 from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.admission.network_drivers import check_data_path_port
 from orch_manager.admission.ports import check_host_ports, ports_to_try
@@ -156,6 +157,7 @@ class ObjectApi:
             item = self._write_new(transaction, label, spec, object_id, what)
             self._membership.record(transaction, None, item, origin)
             if isinstance(item, Service):
+                self._write_backups(transaction, item, request.spec, what)
                 write_logins(transaction, item.stack_id or item.id, request.logins)
             return item
 
@@ -193,8 +195,14 @@ class ObjectApi:
             item = kind(id=object_id, team=team, spec=spec)
         self._membership.assign(transaction, item, what)
         check_quotas(transaction, [item], what)
+        if isinstance(item, Volume):
+            check_backups(transaction, [item], what)
         transaction.create(item)
         return item
+
+    def _write_backups(self, transaction: Transaction, admitted: Service, requested: Spec, what: str) -> None:
+        write_backup_labels(transaction, backup_labels(requested.service), self._ids, what)
+        check_backups(transaction, [admitted], what)
 
     def _audit_grants(self, written: StoreObject, before: StoreObject | None) -> None:
         if isinstance(written, Service) and not written.team:
@@ -218,6 +226,7 @@ class ObjectApi:
 
         def check() -> tuple[ServiceSpec, list[str]]:
             spec = completed_spec(self._store, desired, current, self._find_stored)
+            drop_backup_labels(spec)
             if current is None:
                 check_name_is_free(self._store, spec, what)
             model = model_of(self._store, spec, current)
@@ -348,6 +357,9 @@ class ObjectApi:
             if mate.id != new.id and declaration(transaction, mate) != declaration(transaction, changed):
                 self._membership.record(transaction, mate, changed, origin)
         if isinstance(new, Service):
+            # A restart or a rollback ignores the spec in the request, so nothing has admitted its mounts.
+            requested = update.request.spec if update.verb is UpdateVerb.UPDATE else Spec()
+            self._write_backups(transaction, new, requested, update.what)
             write_logins(transaction, new.stack_id or new.id, update.request.logins)
         return new, warnings
 
@@ -425,6 +437,7 @@ class ObjectApi:
             item.spec.annotations.CopyFrom(spec.annotations)
         else:
             item.spec.CopyFrom(spec)
+        check_backups(transaction, [item], what)
         self._membership.assign(transaction, item, what)
         transaction.update(item)
 

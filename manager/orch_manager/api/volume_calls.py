@@ -12,12 +12,14 @@ from typing import Final
 
 from orch_manager.admission import validation
 from orch_manager.admission.allowance import Allowance
+from orch_manager.admission.backups import write_backup_labels
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_inventory import VolumeInventory
 from orch_manager.api.volume_listing import complete_listing, describe
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
+from orch_manager.state.backups import volumes_of_record
 from orch_manager.state.owners import owner_of_new
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
@@ -38,6 +40,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.old_nodes import check_nodes_know_team
 from orch_model.access import privileges
+from orch_model.backups.policies import BACKUP_LABEL, slot_patterns
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
@@ -200,6 +203,8 @@ class VolumeCalls:
             )
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
+        if BACKUP_LABEL in call.labels:
+            await self._record_backup(call)
         if call.options:
             await self._record_options(call, nodes)
             call.ClearField("options")
@@ -222,6 +227,16 @@ class VolumeCalls:
             for name in sorted({name for names in by_node.values() for name in names}):
                 if self._unused_records(name) and not await self._may_exist(name, list(self._store.all(Node))):
                     await self._store.update(partial(self._drop_records, name), reason="remove volume")
+
+    async def _record_backup(self, call: VolumeCreateCall) -> None:
+        what = f"cannot create volume {call.name}"
+        if call.options or ANONYMOUS_LABEL in call.labels or not VOLUME_NAME.match(call.name):
+            raise InvalidArgument(what, f"the label {BACKUP_LABEL} needs a volume with a valid name and no options")
+        # A node never changes the labels of a volume, so it would go on showing the first value.
+        labels = {call.name: call.labels.pop(BACKUP_LABEL)}
+        write = partial(write_backup_labels, labels=labels, ids=self._ids, what=what)
+        with translate_errors(what):
+            await self._store.update(write, reason="create volume")
 
     async def _record_options(self, call: VolumeCreateCall, nodes: Sequence[Node]) -> None:
         what = f"cannot create volume {call.name}"
@@ -265,7 +280,9 @@ class VolumeCalls:
         return {re.sub(r"(?s)\{\{.*", "*", mount.source) for mount in mounts if mount.type == MOUNT_TYPE_VOLUME}
 
     def _unused_records(self, name: str) -> list[Volume]:
-        records = [item for item in self._store.find(Volume, name=name) if not item.stack_id]
+        for_slots = (item for pattern in slot_patterns(name) for item in self._store.find(Volume, name=pattern))
+        emptied = (item for item in for_slots if not volumes_of_record(self._store, item))
+        records = [item for item in (*self._store.find(Volume, name=name), *emptied) if not item.stack_id]
         if records and any(fnmatchcase(name, pattern) for pattern in self._mounted_patterns()):
             return []
         return records

@@ -1,12 +1,12 @@
 // Volumes, and the nodes that have a copy of each.
 import { byName, bytes, link } from "./format.js";
-import { Dot, Empty, Failure, Heading, Loading, NodeLink, Table } from "./parts.js";
+import { Age, Dot, Empty, Failure, Heading, Loading, NodeLink, Table } from "./parts.js";
 import { call, useCall } from "./socket.js";
 import { isLive, named, nodes, services } from "./state.js";
 import { html, useState } from "./vendor/preact.js";
 
 const USERS_SHOWN = 4;
-const COLUMNS = ["volume", "node", "state", ["size", "num"], "used by", ["advice", "sr"]];
+const COLUMNS = ["volume", "node", "state", ["size", "num"], "last backup", "used by", ["advice", "sr"]];
 const LOOKS = {
   current: "fine",
   held: "change",
@@ -52,6 +52,7 @@ function Copy({ copy, size, isFirst }) {
     <td><${NodeLink} id=${named(nodes, copy.node)?.id ?? copy.node} /></td>
     <td>${copy.state !== "-" && html`<${Dot} look=${LOOKS[copy.state] ?? "idle"} label="" />${copy.state}`}</td>
     <td class="num">${Number.isFinite(size) ? bytes(size) : html`<span class="dim">–</span>`}</td>
+    <td>${copy.backup ? html`<${Age} at=${copy.backup} /> ago` : html`<span class="dim">none</span>`}</td>
     <td><${Users} users=${copy.users} /></td>
     <td class="note">${advice}${command && isSafeInShell && html` <code>${command}</code>`}</td>
   </tr>`;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import hmac
 from collections.abc import Collection, Iterable
@@ -21,7 +22,9 @@ from orch_manager.state.volume_options import with_passwords
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
+from orch_model.backups.policies import SLOT, record_name
 from orch_model.labels import SUPERSEDED_LABEL
+from orch_model.services.effects import copy_field
 from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
 from orch_proto.objects_pb2 import (
     Config,
@@ -31,7 +34,7 @@ from orch_proto.objects_pb2 import (
     StackVersion,
     Volume,
 )
-from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, StackSpec
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, StackSpec, VolumeSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 
 
@@ -99,7 +102,7 @@ class StackParts:
             self._content(Secret, secret, self._secrets)
         for config in self._spec.configs:
             self._content(Config, config, self._configs)
-        for volume in self._spec.volumes:
+        for volume in (*self._spec.volumes, *self._slot_volumes_without_backup()):
             self._volume(volume)
 
     def _resolve_externals(self) -> None:
@@ -220,6 +223,28 @@ class StackParts:
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if is_replaced else ChangeKind.CHANGE_KIND_UPDATE, edited)
         return object_id
 
+    def _slot_volumes_without_backup(self) -> list[VolumeSpec]:
+        """Returns the stored volumes for slots that are still mounted. A request lists them only with a backup."""
+        mounted = {record_name(mount.source) for each in self._spec.services for mount in each.task.container.mounts}
+        unlisted = mounted - {volume.annotations.name for volume in self._spec.volumes}
+        stored = (item.spec.annotations for item in self._reader.find(Volume, stack_id=self._result.stack_id))
+        return [VolumeSpec(annotations=each) for each in stored if SLOT in each.name and each.name in unlisted]
+
+    def _with_backup(self, spec: VolumeSpec, stored: VolumeSpec) -> VolumeSpec:
+        """Returns the spec to store. A rollback keeps the policy: an earlier one could end backups, or forget them."""
+        name = spec.annotations.name
+        if spec.backup == stored.backup:
+            return spec
+        if self._restored is None:
+            if not spec.HasField("backup"):
+                self._result.warnings.append(f"volume {name} is no longer backed up: the file has no x-orch.backup")
+            return spec
+        state = "keeps its present x-orch.backup" if stored.HasField("backup") else "stays without a backup"
+        self._result.warnings.append(f"volume {name} {state}: only a deploy changes that")
+        kept = copy.deepcopy(spec)
+        copy_field(stored, kept, "backup")
+        return kept
+
     def _volume(self, spec: Any) -> None:
         """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
         found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
@@ -234,6 +259,7 @@ class StackParts:
             advice = "give it another name" + ("" if self._result.team else ", or declare it external")
             raise FailedPrecondition(self._what, why, advice)
         spec = with_passwords(spec, (found or Volume()).spec)
+        spec = self._with_backup(spec, (found or Volume()).spec)
         if found is None:
             new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
             self._result.creates.append(new)

@@ -1,0 +1,84 @@
+"""Finds the backups that are paused, have failed, are overdue or are damaged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from shlex import quote
+
+from orch_model.backups.policies import record_name, slot_patterns
+from orch_model.backups.repositories import STATE, volume_of
+from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
+from orch_model.status.snapshot import Snapshot
+from orch_proto.backups_pb2 import BackupRecord
+
+
+def is_overdue(record: BackupRecord, now_ms: int) -> bool:
+    """Returns whether the last backup is twice as old as its schedule promises."""
+    return 0 < record.overdue_at_unix_ms <= now_ms
+
+
+def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields the problems. During a pause, no backup is expected."""
+    paused_since_ms = snapshot.info.cluster.backups_paused_since_unix_ms
+    if paused_since_ms:
+        yield ClusterProblem(
+            "cluster/backups/paused",
+            Severity.WARNING,
+            "cluster",
+            "backups",
+            "are paused, and so are the schedules of jobs",
+            "the cluster was restored or given a target with backups, and another cluster may still use that target",
+            "In a rehearsal, leave them paused. If this cluster replaces the other one, resume them.",
+            "orch backup resume",
+            since_unix_ms=paused_since_ms,
+        )
+    for record in snapshot.info.troubled_backups:
+        if record.HasField("damage"):
+            yield replace(
+                _about(snapshot, record, "check"),
+                severity=Severity.CRITICAL,
+                summary="has damaged backups",
+                cause=record.damage.why,
+                advice=sentence(record.damage.advice or "repair the repository, and check it again"),
+                since_unix_ms=record.damage.since_unix_ms,
+            )
+        if not paused_since_ms and (record.HasField("failure") or is_overdue(record, snapshot.now_unix_ms)):
+            yield _missed(snapshot, record)
+
+
+def _missed(snapshot: Snapshot, record: BackupRecord) -> ClusterProblem:
+    """Returns one problem with one key, because a backup that keeps failing also becomes overdue."""
+    last = "it has none yet"
+    if record.last.time_unix_ms:
+        last = f"the last good one is {duration(snapshot.now_unix_ms - record.last.time_unix_ms)} old"
+    trouble = "a failed" if record.HasField("failure") else "an overdue"
+    return replace(
+        _about(snapshot, record, "run"),
+        summary=f"has {trouble} backup, and {last}",
+        cause=record.failure.why or "no backup has finished in time",
+        advice=sentence(record.failure.advice or "run one now, and see what holds it up"),
+        since_unix_ms=record.failure.since_unix_ms or record.overdue_at_unix_ms,
+    )
+
+
+def _about(snapshot: Snapshot, record: BackupRecord, verb: str) -> ClusterProblem:
+    """Returns a problem with the subject, and with the command of ``orch backup`` that ends it."""
+    key = f"backup/{record.id}/{verb}"
+    command = f"orch backup {verb}"
+    volume = volume_of(record.id)
+    if not volume:
+        name = "cluster state" if record.id == STATE else "image store"
+        return ClusterProblem(key, Severity.WARNING, "cluster", name, "", "", command=command)
+    command += f" {quote(volume)}"
+    return ClusterProblem(
+        key, Severity.WARNING, "volume", volume, "", "", command=command, stack=_stack_of(snapshot, volume)
+    )
+
+
+def _stack_of(snapshot: Snapshot, volume: str) -> str:
+    names = {volume, *slot_patterns(volume)}
+    for service in snapshot.services.values():
+        if any(record_name(mount.source) in names for mount in service.spec.task.container.mounts):
+            return snapshot.stack_name(service)
+    return ""

@@ -1,0 +1,131 @@
+"""Admits the backup policies of volumes. A volume with a backup has one current copy (decision 99)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+
+from orch_manager.admission import validation
+from orch_manager.clock import IdSource
+from orch_manager.state.backups import policy_of, settings_of, volumes_of_record
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.queries import name_of
+from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, require_room
+from orch_manager.store.schema import StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState, Transaction
+from orch_model.backups.policies import BACKUP_LABEL, SLOT, record_name, set_from_label
+from orch_model.services.modes import is_global, mention
+from orch_model.volumes.drivers import is_local_driver
+from orch_proto.objects_pb2 import Service, Volume
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+
+def check_backups(reader: StoreReader, written: Iterable[StoreObject], what: str) -> None:
+    """Checks the volumes that get a backup, and the services that mount a volume with one.
+
+    Args:
+        reader: the state before the volumes are written.
+        written: the new and changed objects of a request.
+        what: the first part of error messages.
+
+    Raises:
+        FailedPrecondition: the cluster has no target, or a volume's data would not be one local copy.
+    """
+    after = PendingState(reader)
+    users: list[Service] = []
+    added: set[str] = set()
+    for item in written:
+        after.set(type(item), item.id, item)
+        if isinstance(item, Service):
+            users.append(item)
+        elif isinstance(item, Volume) and item.spec.HasField("backup") and policy_of(reader, name_of(item)) is None:
+            _check_new_policy(reader, item, what)
+            added.add(name_of(item))
+    if settings_of(reader) is None:
+        return
+    others = after.all(Service) if added else []
+    for service in chain(users, (each for each in others if any(name in added for name, _ in _mounts(each.spec)))):
+        if not service.pending_delete and not service.is_retiring:
+            _check_user(after, service, what)
+
+
+def _check_new_policy(reader: StoreReader, record: Volume, what: str) -> None:
+    if settings_of(reader) is None:
+        why = f"volume {name_of(record)} asks for a backup, and the cluster has no backup target"
+        raise FailedPrecondition(what, why, "an administrator sets one with: orch backup target URL")
+    for volume in volumes_of_record(reader, record):
+        nodes = sorted(node_name(reader, copy.node_id) for copy in copies_of(reader, volume) if copy.state == CURRENT)
+        if len(nodes) > 1:
+            why = f"volume {volume} has separate copies on {', '.join(nodes)}, and a backup would hold only one"
+            advice = (
+                f"give each replica its own volume with {SLOT} in the name, "
+                f"or scale down and remove the other copies: orch volume rm --node NODE {volume}"
+            )
+            raise FailedPrecondition(what, why, advice)
+
+
+def _check_user(reader: StoreReader, service: Service, what: str) -> None:
+    for name, mount in _mounts(service.spec):
+        if is_global(service):
+            why, advice = "is global, so each node would have its own copy", "make it replicated"
+        elif service.spec.task.placement.ignore_volume_location:
+            why, advice = "has x-orch.volume: any, so it would leave the data behind", "remove that setting"
+        elif mount.volume.driver.options or not is_local_driver(mount.volume.driver.name):
+            why, advice = "mounts it with a driver or driver_opts", "remove those"
+        else:
+            continue
+        if policy_of(reader, name) is not None:
+            why = f"volume {name} has a backup, but {mention(service.spec)} {why}"
+            raise FailedPrecondition(what, why, f"{advice}, or use a volume without a backup")
+
+
+def _mounts(spec: ServiceSpec) -> Iterator[tuple[str, Mount]]:
+    for mount in spec.task.container.mounts:
+        if mount.type == MOUNT_TYPE_VOLUME:
+            yield record_name(mount.source), mount
+
+
+# ---- the label, for Docker's clients -----------------------------------------------------------------
+
+
+def backup_labels(spec: ServiceSpec) -> dict[str, str]:
+    """Returns the label's value for each volume. ``docker stack deploy`` sends volumes only as parts of mounts."""
+    labels = ((name, mount.volume.labels) for name, mount in _mounts(spec))
+    return {name: each[BACKUP_LABEL] for name, each in labels if BACKUP_LABEL in each}
+
+
+def drop_backup_labels(spec: ServiceSpec) -> None:
+    """Takes the label off the mounts, where a new value would replace the tasks."""
+    for _, mount in _mounts(spec):
+        if BACKUP_LABEL in mount.volume.labels:
+            del mount.volume.labels[BACKUP_LABEL]
+
+
+def write_backup_labels(transaction: Transaction, labels: Mapping[str, str], ids: IdSource, what: str) -> None:
+    """Stores the policies that labels ask for, by volume. The caller must be allowed to use these volumes.
+
+    Raises:
+        OrchError: a label is not valid, or `check_backups` refuses it.
+    """
+    for name, text in labels.items():
+        stored = next(iter(transaction.find(Volume, name=name)), None)
+        record = copy_of(stored) if stored else Volume(id=ids.new(), team=owner_by_name(transaction, Volume, name))
+        record.spec.annotations.name = name
+        try:
+            set_from_label(record.spec, text)
+        except ValueError as error:
+            raise InvalidArgument(what, f"the label {BACKUP_LABEL} of volume {name} is not valid: {error}") from error
+        if record == stored or (stored is None and not record.spec.HasField("backup")):
+            continue
+        if problem := next(iter(validation.volume(record.spec)), ""):
+            raise InvalidArgument(what, problem)
+        check_backups(transaction, [record], what)
+        if stored is None:
+            if not volumes_of_record(transaction, record):
+                require_room(transaction, name, what)
+            transaction.create(record)
+        else:
+            transaction.update(record)
