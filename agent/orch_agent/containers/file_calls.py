@@ -79,7 +79,7 @@ class FileCalls:
         )
         # Each copy measures the free room once, and nothing watches the layer of a stopped container.
         turn = _copy_turn(root) if request.layer and is_standalone(root.task) else nullcontext()
-        async with turn:
+        async with turn, self._context.freezes.thawed(root.task):
             await receive_archive(request, client)
 
     async def write_changes(self, call: calls.ImageCommitCall, file: IO[bytes]) -> Commit:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from orch_agent.runtime import Runtime
 from orch_agent.task.finished_jobs import FinishedJobs
+from orch_agent.task.freeze_gate import FreezeGate
 from orch_agent.task.open_layers import OpenLayers
 from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import TaskPreparer
@@ -28,5 +29,6 @@ class TaskContext:
     finished_jobs: FinishedJobs
     report: Callable[[str, types.TaskStatus], None]
     open_layers: OpenLayers = field(default_factory=OpenLayers)
+    freezes: FreezeGate = field(default_factory=FreezeGate)
     pods: PodLinks = field(default_factory=PodLinks)
     device_turn: asyncio.Lock = field(default_factory=asyncio.Lock)

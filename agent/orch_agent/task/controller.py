@@ -134,6 +134,11 @@ class TaskController:
         return self.prepared.image_id if self.prepared is not None else ""
 
     @property
+    def has_container(self) -> bool:
+        """Whether its container has been started and not yet removed."""
+        return self._started and not self.is_cleaned_up
+
+    @property
     def uses_layer(self) -> bool:
         """Whether this run may write to the container's writable layer, or have it mounted."""
         return not self.is_cleaned_up and not self._is_waiting
@@ -346,7 +351,8 @@ class TaskController:
             if self._pod.must_stop:
                 raise TaskFailure("cannot start: its partner is stopping", types.FAILURE_REASON_START)
         try:
-            started = await self.start_gate.start(self._context.runtime, self.task.id, self.prepared.request)
+            async with self._context.freezes.thawed(self.task):
+                started = await self.start_gate.start(self._context.runtime, self.task.id, self.prepared.request)
         except (InvalidConfig, LinkRefused) as error:
             if is_standalone(self.task) and isinstance(error, LinkRefused) and error.exit_code:
                 self.status.container.exit_code = error.exit_code
@@ -411,7 +417,10 @@ class TaskController:
         """Runs the post_start hooks, which must succeed before the task counts as running."""
         hooks = self.task.spec.container.post_start
         try:
-            await run_hooks(self._context.runtime, self.task.id, "post_start", hooks, defaults.HOOK_TIMEOUT_MS / 1000)
+            async with self._context.freezes.thawed(self.task):
+                await run_hooks(
+                    self._context.runtime, self.task.id, "post_start", hooks, defaults.HOOK_TIMEOUT_MS / 1000
+                )
         except TaskFailure:
             if not await self._has_exited():  # If the container has exited, its status is more informative.
                 await self._stop()
@@ -482,7 +491,10 @@ class TaskController:
         await self._pod.stop_sharers()
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
-        return await terminate(self._context.runtime, self.task, settings, self._exit, pid=self.status.container.pid)
+        async with self._context.freezes.thawed(self.task):
+            return await terminate(
+                self._context.runtime, self.task, settings, self._exit, pid=self.status.container.pid
+            )
 
     async def _has_exited(self) -> bool:
         await asyncio.wait({self._exit}, timeout=0)

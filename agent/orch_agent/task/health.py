@@ -152,6 +152,7 @@ async def run_next_probe(
     age_s: Callable[[], float],
     is_paused: Callable[[], bool],
     connect: Connector,
+    frozen_s: Callable[[], float] = lambda: 0.0,
 ) -> HealthView:
     """Waits until the next probe is due, runs it and returns the new health.
 
@@ -163,26 +164,19 @@ async def run_next_probe(
         age_s: returns the container's uptime.
         is_paused: returns whether the container is paused. A paused container is not probed.
         connect: connects to a port of the container.
+        frozen_s: returns how long snapshots have frozen the container. That time does not use up the start period, and
+            a probe that fails during it does not count.
     """
     while True:
-        await asyncio.sleep(next_probe_in_s(plan, view, age_s()))
+        await asyncio.sleep(next_probe_in_s(plan, view, age_s() - frozen_s()))
         if is_paused():
             continue
-        age = age_s()
-        if plan.port or plan.path:
-            try:
-                passed, output = await probe_port(connect, plan.port, plan.path, plan.timeout_s)
-            except OSError as error:
-                return _after_skipped_probe(container_id, view, os.strerror(error.errno or 0))
-            return after_probe(plan, view, passed=passed, output=output, age_s=age)
+        frozen_before_s = frozen_s()
+        age = age_s() - frozen_before_s
         try:
-            probe = await runtime.execute(
-                container_id,
-                plan.command,
-                timeout_s=plan.timeout_s,
-                max_output_bytes=defaults.HEALTH_OUTPUT_BYTES,
-                reap=True,
-            )
+            passed, output = await _probe(runtime, container_id, plan, connect)
+        except OSError as error:
+            return _after_skipped_probe(container_id, view, os.strerror(error.errno or 0))
         except LinkLost:
             continue  # The runtime is restarting, which does not count as a failed probe.
         except LinkRefused as error:
@@ -190,10 +184,20 @@ async def run_next_probe(
                 return _after_skipped_probe(container_id, view, str(error))
             passed = False
             output = str(error)
-        else:
-            passed = probe.exit_code == 0 and not probe.timed_out
-            output = probe.output if not probe.timed_out else f"timed out after {plan.timeout_s:g} s"
-        return after_probe(plan, view, passed=passed, output=output, age_s=age)
+        if passed or frozen_s() == frozen_before_s:
+            return after_probe(plan, view, passed=passed, output=output, age_s=age)
+
+
+async def _probe(runtime: Runtime, container_id: str, plan: HealthPlan, connect: Connector) -> tuple[bool, str]:
+    """Returns whether a probe has passed, and its output."""
+    if plan.port or plan.path:
+        return await probe_port(connect, plan.port, plan.path, plan.timeout_s)
+    probe = await runtime.execute(
+        container_id, plan.command, timeout_s=plan.timeout_s, max_output_bytes=defaults.HEALTH_OUTPUT_BYTES, reap=True
+    )
+    if probe.timed_out:
+        return False, f"timed out after {plan.timeout_s:g} s"
+    return probe.exit_code == 0, probe.output
 
 
 def _after_skipped_probe(container_id: str, view: HealthView, reason: str) -> HealthView:

@@ -57,6 +57,7 @@ class HealthMonitor:
                 plan,
                 before,
                 age_s=tracker.age_s,
+                frozen_s=tracker.frozen_s,
                 is_paused=lambda: tracker.paused,
                 connect=self._connect,
             )

@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cached_property
 
 from orch_agent.errors import TaskFailure
@@ -74,6 +75,10 @@ class StatusTracker:
             self.status.container.started_at_unix_ms = existing.started_at_unix_ms
         self.paused = existing is not None and existing.paused
         self.status.paused = self.paused and self.status.state == types.TASK_STATE_RUNNING
+        #: The number of snapshots that have the container frozen, since when, and the sum of the earlier times.
+        self._freezes = 0
+        self._frozen_since_s = 0.0
+        self._earlier_frozen_s = 0.0
         self._oom_count = 0
         self._summary = "started"
         self._summary_is_warning = False
@@ -172,6 +177,25 @@ class StatusTracker:
             self.status.container.CopyFrom(known)
         if self.status.container.container_id:
             self.status.container.finished_at_unix_ms = now_unix_ms()
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Counts the block as time during which a snapshot has frozen the container. The leader is not told."""
+        self._count_freezes(1)
+        try:
+            yield
+        finally:
+            self._count_freezes(-1)
+
+    def _count_freezes(self, change: int) -> None:
+        self._earlier_frozen_s = self.frozen_s()
+        self._frozen_since_s = time.monotonic()
+        self._freezes += change
+
+    def frozen_s(self) -> float:
+        """Returns how long snapshots have frozen the container so far."""
+        current_s = time.monotonic() - self._frozen_since_s if self._freezes else 0.0
+        return self._earlier_frozen_s + current_s
 
     def age_s(self) -> float:
         """Returns the container's uptime."""

@@ -264,14 +264,23 @@ class VolumeStore:
             return next(children, None) is None
         return True
 
-    def stage(self, name: str) -> Path:
-        """Returns an empty directory for a volume's next data, with its present owner and mode. `discard` it later."""
-        _refuse_mounts(self._directory(name))  # before the transfer, which may be long
-        present = self._directory(name) / _DATA
+    def is_being_populated(self, name: str) -> bool:
+        """Returns whether a volume has only a part of its image's files so far."""
+        return (self._directory(name) / _POPULATING).exists()
+
+    def stage_empty(self) -> Path:
+        """Returns an empty directory beside the volumes. `discard` it later."""
         data = self._new_staging_path() / _DATA
         data.mkdir(parents=True)
         data.parent.chmod(0o700)
         data.chmod(0o755)
+        return data
+
+    def stage(self, name: str) -> Path:
+        """Returns an empty directory for a volume's next data, with its present owner and mode. `discard` it later."""
+        _refuse_mounts(self._directory(name))  # before the transfer, which may be long
+        present = self._directory(name) / _DATA
+        data = self.stage_empty()
         with contextlib.suppress(FileNotFoundError):
             status = present.stat()
             os.chown(data, status.st_uid, status.st_gid)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from orch_agent.task.controller import TaskController
 from orch_agent.task.kept_containers import KeptContainers
 from orch_agent.task.setup.mounts import mounts_volume
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.worker.worker import Worker
 from orch_model.templates.placeholders import NodeFacts, container_key, slot_name
+from orch_proto.objects_pb2 import Task
 
 
 class InUse:
@@ -58,11 +58,13 @@ class InUse:
         return sorted(
             slot_name(each.task)
             for each in list(self._worker().controllers.values())
-            if not each.is_finished and self._mounts(each, volume)
+            if not each.is_finished and self.mounts(each.task, volume)
         )
 
-    def _mounts(self, controller: TaskController, volume: str) -> bool:
-        prepared = controller.prepared
+    def mounts(self, task: Task, volume: str) -> bool:
+        """Returns whether a task mounts a volume."""
+        controller = self._worker().controllers.get(task.id)
+        prepared = controller.prepared if controller else None
         if prepared and volume in prepared.volumes.values():
             return True  # its name may come from an earlier name of the node
-        return mounts_volume(controller.task, volume, self._node())
+        return mounts_volume(task, volume, self._node())

@@ -171,6 +171,10 @@ class CgroupBackend(ABC):
         """Freezes or thaws the cgroup."""
 
     @abstractmethod
+    def is_frozen(self, name: str) -> bool:
+        """Returns whether every process has stopped after `freeze`."""
+
+    @abstractmethod
     def oom_kills(self, name: str) -> int:
         """Returns the number of OOM kills in the cgroup."""
 

@@ -94,6 +94,10 @@ class NoCgroups(CgroupBackend):
         if frozen:
             raise KernelError("freeze", errno.ENOTSUP, f"{name}: {_REASON}")
 
+    def is_frozen(self, name: str) -> bool:  # noqa: ARG002
+        """Returns False."""
+        return False
+
     def oom_kills(self, name: str) -> int:  # noqa: ARG002
         """Returns 0, because OOM kills are not counted."""
         return 0

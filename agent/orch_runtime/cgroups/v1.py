@@ -195,6 +195,10 @@ class CgroupV1(CgroupBackend):
             if error.number != errno.ENOENT:
                 raise
 
+    def is_frozen(self, name: str) -> bool:
+        """Reads freezer.state."""
+        return read_file(f"{self._path('freezer', name)}/freezer.state").strip() == "FROZEN"
+
     def oom_kills(self, name: str) -> int:
         """Returns the OOM kill counter. An exit code alone does not identify an OOM kill."""
         directory = self._path("memory", name)

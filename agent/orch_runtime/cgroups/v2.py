@@ -191,6 +191,10 @@ class CgroupV2(CgroupBackend):
         """Writes cgroup.freeze."""
         write_file(f"{self._directory}/{name}/cgroup.freeze", "1" if frozen else "0")
 
+    def is_frozen(self, name: str) -> bool:
+        """Reads cgroup.events."""
+        return read_table(f"{self._directory}/{name}/cgroup.events").get("frozen") == 1
+
     def oom_kills(self, name: str) -> int:
         """Reads memory.events."""
         return read_table(f"{self._directory}/{name}/memory.events").get("oom_kill", 0)

@@ -63,6 +63,7 @@ class Container:
         "exit_known",
         "exit_signal",
         "finished_at_unix_ms",
+        "freezes",
         "has_stdin",
         "has_terminal",
         "id",
@@ -112,6 +113,8 @@ class Container:
         self.oom_fd = -1
         # Whether its parent keeper has died.
         self.is_orphan = False
+        # The number of freezes that include it.
+        self.freezes = 0
         self.has_stdin = False
         self.has_terminal = False
         self.shares_pids = False

@@ -482,11 +482,11 @@ class Supervisor:
     # ---- signals, deletion and updates ----
 
     def kill(self, container: Container, number: int, *, all_processes: bool) -> None:
-        """Sends a signal to a container. SIGKILL also works on a paused container."""
+        """Sends a signal to a container. SIGKILL also works on a paused or frozen container."""
         _check_has_processes(container)
         if not 1 <= number < signal.NSIG:
             raise InvalidConfig("signal", f"{number} is not a signal")
-        if all_processes and number == signal.SIGKILL:
+        if (all_processes or container.freezes) and number == signal.SIGKILL:
             self.cgroups.kill(container.cgroup)
             return
         targets = self.cgroups.processes(container.cgroup) if all_processes else [container.pid]
@@ -544,7 +544,7 @@ class Supervisor:
         if container.status not in (names.STATUS_RUNNING, names.STATUS_PAUSED):
             raise WrongState(f"container {container.id} is {container.status}, not {required}")
         if container.status == required:
-            self.cgroups.freeze(container.cgroup, frozen=paused)
+            self.cgroups.freeze(container.cgroup, frozen=paused or container.freezes > 0)
             container.status = names.STATUS_PAUSED if paused else names.STATUS_RUNNING
             self._states.save(container)
 

@@ -19,6 +19,7 @@ from orch_kernel.packets.server import listen_at
 from orch_runtime import names
 from orch_runtime.child.steps import close_all_except
 from orch_runtime.supervisor.failures import log_failure
+from orch_runtime.supervisor.freezes import thaw_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ _RETENTION_S = 600.0
 def hand_over_and_exit(supervisor: Supervisor) -> NoReturn:
     """Waits until a successor has taken over the containers' descriptors, then exits."""
     try:
+        thaw_all(supervisor)
         held = dict(_held(supervisor))
         if held:
             _hold(f"{supervisor.root}/{_SOCKET_NAME}", held)

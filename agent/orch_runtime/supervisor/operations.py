@@ -10,6 +10,7 @@ from orch_runtime import names
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused, WrongState
 from orch_runtime.supervisor.attach import attach, close_input
+from orch_runtime.supervisor.freezes import Freeze
 from orch_runtime.supervisor.quota_groups import check_group
 from orch_runtime.supervisor.usage import container_usage
 
@@ -47,6 +48,7 @@ class Operations:
         self.execs = execs
         self._code = code_version()
         self._running: dict[tuple[Connection, int], StreamingCommand] = {}
+        self._freezes: dict[Connection, Freeze] = {}
         self.handlers: dict[str, Handler] = {
             names.OP_CREATE: self._launch,
             names.OP_RUN: self._launch,
@@ -67,6 +69,8 @@ class Operations:
             names.OP_HELPER_CGROUPS: self._helper_cgroups,
             names.OP_PAUSE: self._pause,
             names.OP_RESUME: self._pause,
+            names.OP_FREEZE: self._freeze,
+            names.OP_THAW: self._thaw,
             names.OP_SUBSCRIBE: self._subscribe,
             names.OP_VERSION: self._version,
             names.OP_SHUTDOWN: self._shutdown,
@@ -210,6 +214,30 @@ class Operations:
     def _pause(self, request: Request) -> dict[str, object]:
         self.supervisor.set_paused(self._container(request), paused=request.fields["op"] == names.OP_PAUSE)
         return {}
+
+    def _freeze(self, request: Request) -> None:
+        """Freezes those of the containers `ids` that have processes. A connection can do this once."""
+        ids = request.fields.get("ids")
+        timeout_ms = request.fields.get("timeout_ms")
+        if not isinstance(ids, list):
+            raise InvalidConfig("ids", "must be a list of ids")
+        if not isinstance(timeout_ms, int) or not 0 < timeout_ms < 2**63:
+            raise InvalidConfig("timeout_ms", "must be a positive number")
+        peer = request.peer
+        if peer in self._freezes:
+            raise SupervisorRefused("this connection has already frozen containers; open another one")
+        freeze = Freeze(self.supervisor, [each for each in self.supervisor.alive() if each.id in ids], timeout_ms)
+        self._freezes[peer] = freeze
+        peer.on_close[request.seq] = lambda: self._freezes.pop(peer).end()
+        freeze.confirm(lambda: request.respond({}))
+
+    def _thaw(self, request: Request) -> dict[str, object]:
+        """Ends the connection's freeze, and returns whether it has lasted until now."""
+        freeze = self._freezes.get(request.peer)
+        if freeze is None or freeze.has_ended:
+            return {"was_frozen": False}
+        freeze.end()
+        return {"was_frozen": True}
 
     def _subscribe(self, request: Request) -> dict[str, object]:
         request.peer.subscribed = True

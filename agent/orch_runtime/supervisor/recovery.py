@@ -18,6 +18,7 @@ from orch_runtime.supervisor.container import Container, load_container
 from orch_runtime.supervisor.core import Supervisor, unix_ms
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
+from orch_runtime.supervisor.freezes import thaw_all
 from orch_runtime.supervisor.log_writer import LogPump
 
 TYPE_CHECKING = False
@@ -50,6 +51,7 @@ def recover(supervisor: Supervisor, execs: Execs) -> None:
     # Entries read while adopting one container may concern another that was adopted earlier.
     for (pid, start), (status, when) in exits.items():
         supervisor.apply_exit(pid, start, status, when)
+    thaw_all(supervisor)
     alive = supervisor.alive()
     # A partner may have exited before its sharers were adopted.
     partner_ids = {each.partner for each in alive if each.partner}

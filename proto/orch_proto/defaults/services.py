@@ -33,6 +33,12 @@ VOLUME_TRANSFERS: Final = _group.add(
 VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
     "silence of a node that copies a volume", 900_000, "ms", "limit", "a slow disk syncs its whole cache at the end"
 )
+BACKUP_MAX_PAUSE_MS: Final = _group.add(
+    "x-orch.backup.max_pause", 30_000, "ms", "default", "a busy database of 1.1 GB needed 6 s"
+)
+SNAPSHOT_TURN_MS: Final = _group.add(
+    "wait of a snapshot for a task's start, stop or copy", 120_000, "ms", "limit", "the backup is tried again later"
+)
 VOLUME_DEPTH: Final = _group.add(
     "depth of directories in a volume that is copied", 255, "count", "limit", "each level keeps two descriptors open"
 )

@@ -18,6 +18,7 @@ class VolumeSnapshot:
     """The files of a group of volumes at one moment."""
 
     #: By volume. They are only for reading, and their paths, inode numbers and ctimes differ between snapshots.
+    #: A mapped file can differ from the last snapshot's although its size and mtime are equal, so read every file.
     directories: Mapping[str, Path]
     #: The apparent size of each volume's files, in bytes.
     sizes: Mapping[str, int]

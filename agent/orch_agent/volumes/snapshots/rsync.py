@@ -1,0 +1,135 @@
+"""Snapshots of plain directories: copies them while their tasks run, and repeats the changes while those are frozen."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+from orch_agent.client_threads import run_for_client
+from orch_agent.errors import RelayFailed
+from orch_agent.helper_process import HelperProcess, start_helper
+from orch_agent.volumes.archive_helper import Proceed
+from orch_agent.volumes.snapshots import rsync_helper
+from orch_agent.volumes.snapshots.freezing import TaskFreezer
+from orch_agent.volumes.snapshots.interface import ProgressSink, VolumeSnapshot
+from orch_agent.volumes.snapshots.rsync_helper import Copied, CopyProgress, CopyVolumes, Directories, Sizes
+from orch_agent.volumes.store import VolumeError, VolumeStore
+from orch_agent.volumes.unpacking import NoSpace
+from orch_proto import defaults
+from orch_proto.node_pb2 import ImageTransfer
+
+_EXIT_TIMEOUT_S: Final = 60.0
+
+
+class _Progress:
+    """How far the copy has come. Later passes repeat a part of the first, and do not move it backwards."""
+
+    def __init__(self, volume: str) -> None:
+        self._latest = CopyProgress(volume, 0, 0)
+        self._done_bytes: dict[str, int] = {}
+
+    async def follow(self, helper: HelperProcess) -> None:
+        """Takes the helper's reports until it has finished copying."""
+        while True:
+            message: CopyProgress | Copied = await helper.receive(CopyProgress | Copied)
+            if isinstance(message, Copied):
+                return
+            if message.done_bytes >= self._done_bytes.get(message.volume, 0):
+                self._done_bytes[message.volume] = message.done_bytes
+                self._latest = message
+
+    def transfer(self) -> ImageTransfer:
+        return ImageTransfer(
+            phase=ImageTransfer.PHASE_COPYING,
+            volume=self._latest.volume,
+            done_bytes=self._latest.done_bytes,
+            total_bytes=self._latest.total_bytes,
+        )
+
+
+class RsyncSnapshotter:
+    """A `Snapshotter` that makes a second copy beside the volumes. After a crash, `VolumeStore` removes that."""
+
+    def __init__(self, store: VolumeStore, freezer: TaskFreezer) -> None:
+        self._store = store
+        self._freezer = freezer
+
+    @asynccontextmanager
+    async def take(
+        self, volumes: Sequence[str], *, max_pause_ms: int, on_progress: ProgressSink
+    ) -> AsyncIterator[VolumeSnapshot]:
+        """See `Snapshotter.take`."""
+        if shutil.which("rsync", path=rsync_helper.PROGRAM_PATH) is None:
+            raise VolumeError("rsync is not installed on the node", "install it there: apt-get install rsync")
+        async with AsyncExitStack() as cleanup:
+            progress = _Progress(volumes[0])
+            limit_ms = max_pause_ms or defaults.BACKUP_MAX_PAUSE_MS
+            # The copy has a task of its own, so that a slow reader of the progress cannot lengthen the pause.
+            copying = asyncio.create_task(self._stage(volumes, limit_ms, progress, cleanup), name="volume-snapshot")
+            try:
+                while not copying.done():
+                    await on_progress(progress.transfer())
+                    await asyncio.wait({copying}, timeout=defaults.TRANSFER_PROGRESS_MS / 1000)
+            finally:
+                copying.cancel()
+                await asyncio.gather(copying, return_exceptions=True)
+            yield copying.result()
+
+    async def _stage(
+        self, volumes: Sequence[str], max_pause_ms: int, progress: _Progress, cleanup: AsyncExitStack
+    ) -> VolumeSnapshot:
+        copies = {}
+        try:
+            for volume in volumes:
+                copies[volume] = await asyncio.to_thread(self._store.stage_empty)
+                cleanup.push_async_callback(self._discard, copies[volume])
+            return await self._copy(copies, max_pause_ms, progress)
+        except RelayFailed as error:
+            kind = NoSpace if error.code == "RESOURCE_EXHAUSTED" else VolumeError
+            raise kind(error.reason, error.advice or "try again") from error
+        except OSError as error:
+            raise VolumeError(f"cannot copy the volume: {error}", "check the node's disk") from error
+
+    async def _copy(self, copies: Mapping[str, Path], max_pause_ms: int, progress: _Progress) -> VolumeSnapshot:
+        group = await asyncio.to_thread(self._directories, copies)
+        identities = await asyncio.to_thread(_identities, group)
+        request = CopyVolumes(group, max_pause_ms)
+        name = "the process that copies the volume"
+        async with start_helper(rsync_helper.__name__, request, name=name, kill_wait_s=_EXIT_TIMEOUT_S) as helper:
+
+            async def last_pass() -> None:
+                self._require_populated(group)
+                helper.send(Proceed())
+                await progress.follow(helper)
+                self._require_populated(group)
+
+            await progress.follow(helper)
+            pause = await self._freezer.run_frozen(list(copies), last_pass, max_pause_ms)
+            if await asyncio.to_thread(_identities, group) != identities:
+                raise VolumeError("the volume was replaced while it was read", "try again")
+            helper.send(Proceed())
+            sizes: Sizes = await helper.receive(Sizes)
+        return VolumeSnapshot(copies, sizes.apparent_bytes, pause.began_at_monotonic_s, pause.duration_ms)
+
+    def _directories(self, copies: Mapping[str, Path]) -> tuple[Directories, ...]:
+        return tuple(
+            Directories(volume, os.path.realpath(self._store.inspect(volume).path), os.path.realpath(copy))
+            for volume, copy in copies.items()
+        )
+
+    def _require_populated(self, group: Sequence[Directories]) -> None:
+        for each in group:
+            if self._store.is_being_populated(each.volume):
+                raise VolumeError(f"volume {each.volume} is still being filled from its image", "try again")
+
+    async def _discard(self, copy: Path) -> None:
+        await asyncio.shield(run_for_client("snapshots", lambda: self._store.discard(copy)))
+
+
+def _identities(group: Sequence[Directories]) -> list[int]:
+    return [Path(each.source).stat().st_ino for each in group]

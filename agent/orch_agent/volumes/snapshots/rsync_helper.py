@@ -1,0 +1,192 @@
+"""A helper process that copies a group of volumes with rsync.
+
+Tasks can replace any file with a link or a device while rsync reads it. So this process can reach only the system's
+programs, the volumes and their copies. The volumes are read-only, and neither links nor devices work in them.
+
+It sends `Copied` after the live passes, and again after the last pass. Each time it then waits for `Proceed`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from orch_agent.charging import limit_memory
+from orch_agent.volumes.archive_helper import Proceed
+from orch_agent.volumes.snapshots.changes import Baseline, TreeSize, apparent_bytes, memory_devices
+from orch_agent.volumes.store import VolumeError
+from orch_agent.volumes.unpacking import NoSpace, require_space
+from orch_kernel import KernelError, mounts, private_root, process
+from orch_proto import defaults
+from orch_support.helper_protocol import AgentChannel, HelperError, Message, serve
+
+_Size = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+PROGRAM_PATH: Final = "/usr/local/bin:/usr/bin:/bin"
+_PROGRAMS: Final = ("/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache")
+#: All of rsync's processes die with this one. They see no other process and no network, and cannot change a mount.
+_CONFINED: Final = (
+    "setpriv", "--pdeathsig=KILL",
+    "unshare", "--pid", "--net", "--ipc", "--kill-child",
+    "setpriv", "--no-new-privs", "--inh-caps=-all",
+    "--bounding-set=-all,+chown,+dac_override,+fowner,+fsetid,+setfcap,+mknod",
+)  # fmt: skip
+_RSYNC: Final = (
+    "rsync", "--archive", "--hard-links", "--acls", "--numeric-ids", "--delete", "--modify-window=-1",
+    "--xattrs", "--filter=+x user.*", "--filter=+x security.capability", "--filter=-x *",
+    "--info=progress2", "--no-human-readable",
+)  # fmt: skip
+#: rsync's statuses for files that it could not read and for files that have vanished. A later pass copies them.
+_INCOMPLETE: Final = (23, 24)
+_PROGRESS: Final = re.compile(rb"\r *(\d+) +\d+%")
+_COMPLAINT: Final = re.compile(rb"(?:rsync|setpriv|unshare|file has vanished)[^\r\n]{1,500}")
+_LIVE_PASSES: Final = 3
+_SPACE_CHECK_S: Final = 0.1
+
+
+class Directories(msgspec.Struct, frozen=True):
+    """The directory of a volume, and the empty one for its copy."""
+
+    volume: str
+    source: str
+    copy: str
+
+
+class CopyVolumes(Message, frozen=True):
+    """The request."""
+
+    group: tuple[Directories, ...]
+    max_pause_ms: int
+
+
+class CopyProgress(Message, frozen=True):
+    """The fields of an `ImageTransfer` that the helper knows."""
+
+    volume: str
+    done_bytes: _Size
+    total_bytes: _Size
+
+
+class Copied(Message, frozen=True):
+    """Reports the end of a pass."""
+
+
+class Sizes(Message, frozen=True):
+    """The result: the apparent size of each copy, by volume."""
+
+    apparent_bytes: dict[str, _Size]
+
+
+def _confine(group: tuple[Directories, ...]) -> None:
+    attributes = {Path(each.source): mounts.MOUNT_ATTR_RDONLY for each in group}
+    attributes |= {Path(each.copy): 0 for each in group}
+    private_root.enter(writable=attributes, readable=[Path(path) for path in _PROGRAMS], hidden=())
+    for path, added in attributes.items():
+        tree = os.open(path, os.O_PATH | os.O_CLOEXEC)
+        mounts.set_mount_attributes(tree, added | mounts.MOUNT_ATTR_NOSYMFOLLOW, recursive=True, name=str(path))
+        os.close(tree)
+
+
+def _output(pipe: int, copy: Path) -> Iterator[bytes]:
+    """Yields what rsync prints, and watches the free space meanwhile. A volume can grow after it was measured."""
+    heard_s = time.monotonic()
+    while time.monotonic() - heard_s < defaults.VOLUME_TRANSFER_IDLE_MS / 1000:
+        require_space(copy, 0)
+        if select.select([pipe], [], [], _SPACE_CHECK_S)[0]:
+            output = os.read(pipe, 65536)
+            if not output:
+                return
+            heard_s = time.monotonic()
+            yield output
+    raise VolumeError("rsync has stopped making progress", "check the node's disk, and try again")
+
+
+def _rsync(directories: Directories, size: TreeSize, agent: AgentChannel, *, is_live: bool) -> None:
+    options = ["--sparse"] if size.is_sparse else []
+    # The agent removes the copy once this process's standard output is closed. rsync holds it open until it is gone.
+    held = os.dup(1)
+    rsync = subprocess.Popen(
+        [*_CONFINED, *_RSYNC, *options, f"{directories.source}/", f"{directories.copy}/"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        env={"PATH": PROGRAM_PATH},
+        pass_fds=[held],
+    )
+    os.close(held)
+    assert rsync.stdout is not None
+    complaint = None
+    report_at_s = 0.0
+    with rsync.stdout:
+        for output in _output(rsync.stdout.fileno(), Path(directories.copy)):
+            complaint = complaint or _COMPLAINT.search(output)
+            if b"No space left on device (28)" in output:
+                raise NoSpace("its disk is full")
+            counts = _PROGRESS.findall(output)
+            if counts and time.monotonic() >= report_at_s:
+                report_at_s = time.monotonic() + defaults.TRANSFER_PROGRESS_MS / 1000
+                done_bytes = min(int(counts[-1]), size.apparent_bytes)
+                agent.send(CopyProgress(directories.volume, done_bytes, size.apparent_bytes))
+    status = rsync.wait()
+    if status and not (is_live and status in _INCOMPLETE):
+        why = complaint[0].decode(errors="replace") if complaint else f"rsync exited with status {status}"
+        advice = "check the node's disk, and that only the volume's tasks write to it"
+        raise VolumeError(f"cannot copy volume {directories.volume}: {why}", advice)
+
+
+def _copy_live(request: CopyVolumes, untracked_devices: set[int], agent: AgentChannel) -> dict[Directories, Baseline]:
+    """Copies the volumes while their tasks run. Much can change during a long pass, so another one follows that."""
+    previous: dict[Directories, Baseline] = {}
+    for _ in range(_LIVE_PASSES):
+        baselines = {each: Baseline(each.source, untracked_devices) for each in request.group}
+        if not previous:
+            require_space(Path(request.group[0].copy), sum(each.size.copy_bytes for each in baselines.values()))
+        began_s = time.monotonic()
+        for directories, baseline in previous.items():
+            baseline.remove_changed(directories.copy)
+        for directories, baseline in baselines.items():
+            _rsync(directories, baseline.size, agent, is_live=True)
+        previous = baselines
+        if time.monotonic() - began_s < request.max_pause_ms / 1000 / 2:
+            break
+    return previous
+
+
+def _report_and_wait(agent: AgentChannel) -> None:
+    agent.send(Copied())
+    if agent.receive(Proceed) is None:
+        raise VolumeError("the snapshot was interrupted", "try again")
+
+
+def _work(request: CopyVolumes, agent: AgentChannel) -> Sizes:
+    try:
+        process.prctl(process.PR_SET_PDEATHSIG, signal.SIGKILL)
+        limit_memory()
+        untracked_devices = memory_devices()
+        _confine(request.group)
+        baselines = _copy_live(request, untracked_devices, agent)
+        _report_and_wait(agent)
+        for directories, baseline in baselines.items():
+            baseline.remove_changed(directories.copy)
+            _rsync(directories, baseline.size, agent, is_live=False)
+        _report_and_wait(agent)
+        return Sizes({each.volume: apparent_bytes(each.copy) for each in request.group})
+    except NoSpace as error:
+        why = f"the node needs room for a second copy of the volume, but {error.reason}"
+        advice = "free some space there (orch system df), or move the volume with orch volume move"
+        raise HelperError("RESOURCE_EXHAUSTED", why, advice) from error
+    except VolumeError as error:
+        raise HelperError("FAILED_PRECONDITION", error.reason, error.advice) from error
+    except (KernelError, OSError) as error:
+        raise HelperError("FAILED_PRECONDITION", f"cannot copy the volume: {error}") from error
+
+
+if __name__ == "__main__":
+    serve(AgentChannel.inherited(), CopyVolumes, _work)
