@@ -219,6 +219,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "export": Subcommand("volume_transfer:EXPORT", "Write a volume to a tar archive"),
             "import": Subcommand("volume_transfer:IMPORT", "Create or restore a volume from a tar archive"),
             "move": Subcommand("volume_transfer:MOVE", "Move a volume and its users to another node"),
+            "restore": Subcommand("volume_transfer:RESTORE", "Bring a volume back from a backup"),
             "inspect": Subcommand("inspect:VOLUME", "Show details of volumes"),
             "prune": Subcommand("volume:PRUNE", "Remove unused volumes and their data"),
             "ls": Subcommand("volume:LS", "List volumes", aliases=("list",)),

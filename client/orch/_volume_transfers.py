@@ -1,18 +1,27 @@
-"""The client's end of volume exports, imports and moves. The leader runs them."""
+"""The client's end of volume exports, imports, moves and restores. The leader runs them."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import aclosing
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from orch._connection.connection import Connection
+from orch._connection.failover import probe_request
 from orch._connection.notices import Notice
+from orch._connection.reconnect import repeating, retrying
 from orch._images.transfer import OnProgress, as_chunks, report_progress
 from orch._node_stream import NodeStream
 from orch_proto.control_pb2 import TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput, TransferredVolume
-from orch_rpc.errors import OutcomeUnknown, Unavailable
+from orch_rpc.errors import Internal, OutcomeUnknown, Unavailable
+
+#: gRPC reports this instead of the manager's refusal, if that arrives before the request has been written.
+_WRITE_FAILED: Final = "Internal error from Core"
+
+
+class _Interrupted(Unavailable):
+    """A transfer had begun when a node or the leader was lost."""
 
 
 async def outputs(
@@ -38,7 +47,12 @@ async def outputs(
             if not has_begun:
                 raise
             advice = "no data was lost, and stopped tasks start again by themselves; repeat the command"
-            raise Unavailable(f"cannot {action}", error.why or error.what, advice) from error
+            raise _Interrupted(f"the attempt to {action} was interrupted", error.why or error.what, advice) from error
+        except Internal as error:
+            if has_begun or _WRITE_FAILED not in str(error):
+                raise
+            why = "the manager ended the call at once, as it does while there is no leader"
+            raise Unavailable(f"cannot {action}", why, "check the managers with orch --stale cluster info") from error
 
 
 async def results(
@@ -48,6 +62,29 @@ async def results(
     on_progress: OnProgress,
     upload: BinaryIO | AsyncIterable[bytes] | None = None,
 ) -> list[TransferredVolume]:
-    """Works like `outputs`, but returns only the results."""
-    async with aclosing(outputs(connection, start, action, on_progress, upload)) as messages:
-        return [output.transferred async for output in messages if output.HasField("transferred")]
+    """Works like `outputs`, but returns only the results, and repeats a move that was interrupted."""
+    done: list[TransferredVolume] = []
+    is_drain = start.kind == start.KIND_EVACUATE
+    # The leader skips the volumes that have moved already. An import or a restore would replace newer writes.
+    is_repeatable = is_drain or (start.kind == start.KIND_MOVE and bool(start.target))
+
+    async def attempt() -> None:
+        try:
+            async with aclosing(outputs(connection, start, action, on_progress, upload)) as messages:
+                async for output in messages:
+                    if output.HasField("transferred"):
+                        done.append(output.transferred)  # noqa: PERF401 -- the results must outlast an error
+        except _Interrupted as error:
+            if done and not is_drain:
+                text = f"warning: the data is on {done[0].target}, but the wait for its users was interrupted"
+                connection.on_notice(Notice(f"{text}; they start by themselves"))
+                return
+            if is_repeatable:
+                await retrying(connection, lambda: connection.control.List(probe_request()), action, error)
+            raise
+
+    if is_repeatable:
+        await repeating(connection, attempt)
+    else:
+        await attempt()
+    return done

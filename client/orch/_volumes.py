@@ -218,7 +218,7 @@ class Volumes:
     ) -> builtins.list[calls.TransferredVolume]:
         """Stops a volume's users, copies it to another node, and waits until they run there. The old copy stays.
 
-        If the call is interrupted or cancelled, the users start again by themselves, and it can be repeated.
+        It is repeated after an election. If it fails or is cancelled, the users start again by themselves.
 
         Args:
             name: the volume. The other volumes of its users move with it.

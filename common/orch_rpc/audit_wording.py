@@ -322,12 +322,14 @@ def _on_node(call: Any, reference: str, find: Finder, default: str) -> AuditActi
 
 
 def transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> AuditAction:
-    """Describes an export, import or move of volumes."""
+    """Describes an export, import, move or restore of volumes."""
     start = request.start
     if start.kind == start.KIND_EVACUATE:
         return AuditAction(f"move the volumes of {start.source}", f"node {start.source}")
     subject = f"volume {start.name}".strip()
     text = f"{transfer_name(start)} {subject}"
+    if start.new_name:
+        text += f" as {start.new_name}"
     if start.source:
         text += f" from {start.source}"
     if start.target:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from orch_agent.volumes.replacement import Replacement, Replacer
 from orch_images import files
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_images.model import timestamp
@@ -73,6 +74,21 @@ class Volume:
     damage: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class StagedData:
+    """The next data of a volume."""
+
+    name: str
+    #: What `VolumeStore.stage` has returned.
+    path: Path
+    #: If there are none, the volume keeps its own.
+    labels: Mapping[str, str]
+    #: Whether the volume may have files.
+    replace: bool
+    #: If set, those files become a volume with this name, which must be kept.
+    keep_as: str = ""
+
+
 class _Metadata(msgspec.Struct):
     """The content of `volume.json`."""
 
@@ -90,9 +106,11 @@ class VolumeStore:
         self.on_event: StoreEventSink = lambda *_: None
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         root.chmod(0o700)  # tasks can leave setuid programs and device nodes here
+        self._replacer = Replacer(root, _mark_replaced)
         with files.locked(root / ".lock"):
-            for leftover in root.glob(".staging-*"):
+            for leftover in sorted(root.glob(".staging-*")):
                 try:
+                    self._replacer.finish()
                     _refuse_mounts(leftover)
                     files.remove_tree(leftover)
                 except (OSError, VolumeError) as error:  # such as an immutable file
@@ -287,46 +305,43 @@ class VolumeStore:
             data.chmod(stat.S_IMODE(status.st_mode))
         return data
 
-    def commit(
-        self,
-        name: str,
-        staged: Path,
-        *,
-        labels: Mapping[str, str],
-        replace: bool,
-        users: Callable[[str], Sequence[str]],
-    ) -> None:
-        """Makes staged and synced data the volume's, in one step. Without `labels`, it keeps its own.
+    def commit(self, group: Sequence[StagedData], *, users: Callable[[str], Sequence[str]]) -> None:
+        """Makes staged and synced data that of its volumes: of all or of none, even after a crash.
 
         Raises:
-            VolumeInUse: a task has mounted the volume, or a file system is mounted in it.
-            VolumeError: it has files, and `replace` is not set.
+            VolumeInUse: a task has mounted a volume, or a file system is mounted in it.
+            VolumeError: it has files that may not be replaced, or cannot be kept.
         """
-        directory = self._directory(name)
         with files.locked(self._root / ".lock"):
-            if using := users(name):
-                raise VolumeInUse(f"volume {name} is mounted by {', '.join(using)}", "try again")
-            if not replace and not self.is_empty(name):
-                raise VolumeError(f"volume {name} is not empty", "to replace its data, add --force")
-            _refuse_mounts(directory)
-            exists = directory.exists()
-            kept = self._read(name, directory).labels if exists else {}
-            _write_metadata(staged.parent, labels or kept, durable=True)
-            if exists:
-                files.exchange(staged.parent, directory)
-            else:
-                staged.parent.rename(directory)
-            (self._root / _REMOVED / name).unlink(missing_ok=True)
-            if not exists:
-                self.on_event("create", name, labels)
-            sync_directory(self._root)
+            replacements = [self._prepare_commit(staged, users(staged.name)) for staged in group]
+            created = [staged for staged in group if not self._directory(staged.name).exists()]
+            self._replacer.replace(replacements)
+            for staged in created:
+                (self._root / _REMOVED / staged.name).unlink(missing_ok=True)
+                self.on_event("create", staged.name, staged.labels)
+
+    def _prepare_commit(self, staged: StagedData, users: Sequence[str]) -> Replacement:
+        name, directory, staging = staged.name, self._directory(staged.name), staged.path.parent
+        if users:
+            raise VolumeInUse(f"volume {name} is mounted by {', '.join(users)}", "try again")
+        if not staged.replace and not self.is_empty(name):
+            raise VolumeError(f"volume {name} is not empty", "to replace its data, add --force")
+        keep_as = "" if self.is_empty(name) else staged.keep_as
+        if keep_as and self._directory(keep_as).exists():
+            raise VolumeError(f"cannot keep the data of volume {name}, because {keep_as} exists", "try again")
+        _refuse_mounts(directory)
+        labels = self._read(name, directory).labels if directory.exists() else {}
+        _write_metadata(staging, staged.labels or labels, durable=True)
+        return Replacement(name, staging.name, staging.stat().st_ino, keep_as)
 
     def discard(self, staged: Path) -> None:
         """Removes what `stage` created or `commit` replaced."""
         trash = self._new_staging_path()
         # A commit that is still under way must not install a directory that is being emptied.
-        with files.locked(self._root / ".lock"), contextlib.suppress(FileNotFoundError):
-            staged.parent.rename(trash)
+        with files.locked(self._root / ".lock"):
+            self._replacer.finish()
+            with contextlib.suppress(FileNotFoundError):
+                staged.parent.rename(trash)
         files.remove_tree(trash)
 
     def _new_staging_path(self) -> Path:
@@ -380,6 +395,13 @@ class VolumeStore:
                 "use a letter or digit followed by letters, digits, _ . or -",
             )
         return self._root / name
+
+
+def _mark_replaced(directory: Path) -> None:
+    """Makes a volume count as diverged. Its labels go, or it would pass for a part of its stack."""
+    _write_metadata(directory, {}, durable=True)
+    write_file(directory / _KEPT, b"")
+    write_file(directory / _SUPERSEDED, b"1")
 
 
 def _is_empty(directory: Path) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,7 @@ from orch_agent.errors import RelayFailed
 from orch_agent.helper_process import HelperProcess, start_helper
 from orch_agent.volumes import archive_helper
 from orch_agent.volumes.archive_helper import Pack, Proceed, Progress, Report, Unpack
-from orch_agent.volumes.store import Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_agent.volumes.store import StagedData, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace, require_space
 from orch_images.tar.writer import END_OF_ARCHIVE
 from orch_proto import defaults
@@ -88,6 +89,15 @@ class _Inputs:
             self._frames.get_nowait()
 
 
+@dataclass(slots=True)
+class _Write:
+    """A `VolumeWriteCall` that is being served."""
+
+    data: StagedData
+    group_id: str
+    is_committed: bool = False
+
+
 class VolumeTransfers:
     """The handler of `VolumeReadCall` and `VolumeWriteCall`.
 
@@ -100,8 +110,8 @@ class VolumeTransfers:
         self._volumes = volumes
         self._users = users
         self._slots = FairSlots(defaults.VOLUME_TRANSFERS)
-        #: The volume of each staging directory that may still be committed.
-        self._writes: dict[Path, str] = {}
+        #: The writes that may still be committed, by their staging directories.
+        self._writes: dict[Path, _Write] = {}
         self._discards: set[asyncio.Task[None]] = set()
 
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
@@ -171,32 +181,43 @@ class VolumeTransfers:
     async def _write(self, call: calls.VolumeWriteCall, client: ClientStream, inputs: _Inputs, share: str) -> None:
         is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
         staged = await asyncio.to_thread(self._volumes.stage, call.name)
-        self._writes[staged] = call.name
-
-        def begin_commit(name: str) -> Sequence[str]:
-            """Runs under the store's lock, so that the write of a former leader cannot land on top of a later one."""
-            if staged not in self._writes:
-                raise VolumeError("another import or move has replaced the volume meanwhile", "try again")
-            for other, volume in list(self._writes.items()):
-                if volume == name:
-                    self._writes.pop(other, None)
-            return self._users(name)
-
+        write = _Write(StagedData(call.name, staged, call.labels, call.replace, call.keep_as), call.group_id)
+        self._writes[staged] = write
         try:
             await asyncio.to_thread(require_space, staged, call.needed_bytes)
             async with _start(Unpack, staged, exact=call.exact) as helper, _tasks() as group:
                 await client.send(calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty)))
                 group.create_task(_feed(inputs, helper.input), name="volume-unpack")
                 await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))
-            await asyncio.to_thread(
-                self._volumes.commit, call.name, staged, labels=call.labels, replace=call.replace, users=begin_commit
-            )
+            if not write.is_committed:
+                await self._commit(write, call.group_size)
         finally:
             self._writes.pop(staged, None)
             # After a commit, this removes the previous data. Nobody waits for that, and tasks need other threads.
             discard = asyncio.create_task(run_for_client(share, lambda: self._volumes.discard(staged)))
             self._discards.add(discard)
             discard.add_done_callback(self._discards.discard)
+
+    async def _commit(self, first: _Write, group_size: int) -> None:
+        """Replaces a volume, and the others of its group. The leader proceeds only once all of them are staged."""
+        group = {first.data.name: first}
+        if first.group_id:
+            group |= {each.data.name: each for each in list(self._writes.values()) if each.group_id == first.group_id}
+        if len(group) < group_size:
+            raise VolumeError("the restore of another volume of the group was interrupted", "try again")
+
+        def begin_commit(name: str) -> Sequence[str]:
+            """Runs under the store's lock, so that the write of a former leader cannot land on top of a later one."""
+            if group[name].data.path not in self._writes:
+                raise VolumeError("another import or move has replaced the volume meanwhile", "try again")
+            for path, other in list(self._writes.items()):
+                if other.data.name == name:
+                    self._writes.pop(path, None)
+            return self._users(name)
+
+        await asyncio.to_thread(self._volumes.commit, [each.data for each in group.values()], users=begin_commit)
+        for write in group.values():
+            write.is_committed = True
 
 
 async def _feed(inputs: _Inputs, pipe: asyncio.StreamWriter) -> None:

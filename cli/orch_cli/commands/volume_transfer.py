@@ -1,4 +1,4 @@
-"""``orch volume export|import|move``: backs up, restores and moves volumes."""
+"""``orch volume export|import|move|restore``: copies the data of volumes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from orch_cli.archives import archive_output, open_archive
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_cli.output.transfers import print_volumes, transfer_display
+from orch_cli.options.values import parse_time
+from orch_cli.output.transfers import print_restored, print_volumes, transfer_display
 
 
 def _add_common(parser: argparse.ArgumentParser, *, source: bool = True) -> None:
@@ -83,6 +84,29 @@ async def _run_move(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+def _configure_restore(parser: argparse.ArgumentParser) -> None:
+    _add_common(parser, source=False)
+    parser.add_argument(
+        "--at", default="", metavar="TIME", help="use the last backup up to then, such as 2027-01-31T12:00:00Z or 3h"
+    )
+    parser.add_argument(
+        "--as", dest="new_name", default="", metavar="NAME", help="fill a new volume, and leave this one as it is"
+    )
+    parser.add_argument("--node", default="", help="the node to write to (default: where the volume is, if that is up)")
+
+
+async def _run_restore(arguments: argparse.Namespace) -> int:
+    at = parse_time(arguments.at)
+    with transfer_display(quiet=arguments.quiet) as show:
+        async with connect(arguments) as cluster:
+            restored = await cluster.volumes.restore(
+                arguments.name, at=at, new_name=arguments.new_name, node=arguments.node, on_progress=show
+            )
+    print_restored(restored)
+    return EXIT_OK
+
+
 EXPORT: Final = CommandHandler(_configure_export, _run_export)
 IMPORT: Final = CommandHandler(_configure_import, _run_import)
 MOVE: Final = CommandHandler(_configure_move, _run_move)
+RESTORE: Final = CommandHandler(_configure_restore, _run_restore)

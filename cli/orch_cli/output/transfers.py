@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, TextIO
 
@@ -13,7 +13,7 @@ from orch import TransferProgress
 from orch_cli.errors import format_error, note
 from orch_cli.output.escaping import redraw
 from orch_cli.output.listing import truncate
-from orch_cli.output.units import format_elapsed, format_size
+from orch_cli.output.units import format_ago, format_elapsed, format_size, format_time
 from orch_model.enums import enum_word
 from orch_model.volumes.copies import export_command
 from orch_proto.node_pb2 import ImageTransfer, TransferredVolume
@@ -25,6 +25,7 @@ _PREPOSITIONS: Final = {
     ImageTransfer.PHASE_PUSHING: "to",
     ImageTransfer.PHASE_COPYING: "to",
     ImageTransfer.PHASE_VERIFYING: "on",
+    ImageTransfer.PHASE_RESTORING: "on",
 }
 _BAR_WIDTH: Final = 20
 
@@ -147,3 +148,23 @@ def print_volumes(verb: str, volumes: Iterable[TransferredVolume], *, may_have_d
             note(f"The copy on {volume.source} may have newer data. To save it when that node is up: {save}")
         if volume.source:
             note(f"The old copy stays until you run: orch volume rm --node {volume.source} {volume.name}")
+
+
+def print_restored(volumes: Sequence[TransferredVolume]) -> None:
+    """Says from when the restored data is, where the earlier data is, and how to return to it."""
+    for volume in volumes:
+        moment = f"{format_time(volume.backup_time_unix_ms)}, {format_ago(volume.backup_time_unix_ms)}"
+        size = format_size(volume.size_bytes)
+        print(f"Restored {volume.name} on {volume.target} ({size}) as it was at {moment}.", flush=True)
+        if volume.source:
+            _print_kept(volume.name, volume.name, volume.source)
+        if volume.kept_as:
+            _print_kept(volume.name, volume.kept_as, volume.target)
+    if sum(bool(volume.source or volume.kept_as) for volume in volumes) > 1:
+        note("These volumes belong together. Run orch stack stop before you go back, and orch stack start afterwards.")
+
+
+def _print_kept(restored: str, kept: str, node: str) -> None:
+    note(f"The earlier data is kept in {kept} on {node}.")
+    note(f"  To go back to it: orch volume export --from {node} {kept} | orch volume import --force {restored}")
+    note(f"  To delete it:     orch volume rm --node {node} {kept}")

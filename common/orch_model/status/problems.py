@@ -16,7 +16,7 @@ from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.upgrade_problems import upgrade_problems
-from orch_model.volumes.copies import export_command
+from orch_model.volumes.copies import export_command, is_from_before_restore
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
@@ -312,8 +312,11 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         else:
             cause = "its users do not use this data, for example after a forced drain or a restore of the managers"
         advice = f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`."
+        if is_from_before_restore(copy.volume):
+            summary = f"is kept on {node}"
+            cause = "it has the data that a restore has replaced"
         # After a restore of the managers, the copy that is left behind may have the latest data.
-        if copy.volume in snapshot.info.volumes_without_usable_copy:
+        elif copy.volume in snapshot.info.volumes_without_usable_copy:
             advice = (
                 "The volume has no current copy. When the node is up, save this one. "
                 f"To go on with it, run `orch volume create --node {target}`. "

@@ -2,11 +2,30 @@
 
 from __future__ import annotations
 
+import re
 import shlex
+import time
+from typing import Final
 
 from orch_model.enums import enum_word
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LEFT_BEHIND, VolumeCopyState
+
+_BEFORE_RESTORE: Final = re.compile(r"-before-restore-\d{8}-\d{6}\Z")
+#: Leaves room in a volume's name for that suffix, and for a team's name.
+_STEM_LENGTH: Final = 150
+
+
+def name_before_restore(volume: str, now_ms: int) -> str:
+    """Returns the name of the volume that keeps the data which a restore replaces."""
+    return volume[-_STEM_LENGTH:].lstrip("_.-") + time.strftime(
+        "-before-restore-%Y%m%d-%H%M%S", time.gmtime(now_ms // 1000)
+    )
+
+
+def is_from_before_restore(volume: str) -> bool:
+    """Returns whether a name comes from `name_before_restore`."""
+    return bool(_BEFORE_RESTORE.search(volume))
 
 
 def must_keep(state: VolumeCopyState.ValueType) -> bool:

@@ -410,7 +410,7 @@ class ControlService(ControlServicer):
             yield output
 
     async def TransferVolume(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Exports, imports or moves a volume."""
+        """Exports, imports, moves or restores a volume."""
         del request_iterator
         async with aclosing(self._transfers.serve(context)) as outputs:
             async for output in outputs:

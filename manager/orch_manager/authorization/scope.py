@@ -158,6 +158,8 @@ class TeamScope:
         """Checks the named volume. The handler checks its users, and the volumes that move with it."""
         if request.HasField("start"):
             self._require_names(team, Volume, [request.start.name])
+        if request.start.new_name:
+            self._require_names(team, Volume, [request.start.new_name])
 
     def _select_backups(self, team: str, request: BackupSelection) -> None:
         """Checks the named volumes. Without names, the handler selects only the team's."""

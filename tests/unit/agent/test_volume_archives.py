@@ -20,7 +20,7 @@ import pytest
 
 from orch_agent.helper_process import start_helper
 from orch_agent.volumes import archive_helper, reading, unpacking
-from orch_agent.volumes.store import VolumeError, VolumeInUse, VolumeStore
+from orch_agent.volumes.store import StagedData, VolumeError, VolumeInUse, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace, unpack
 from orch_images.errors import ImageError
 
@@ -281,10 +281,10 @@ def test_a_commit_replaces_a_volume_only_if_it_may(tmp_path: Path) -> None:
     (data.parent / "populating").touch()
     ((staged := store.stage("db")) / "new").touch()
     with pytest.raises(VolumeInUse):
-        store.commit("db", staged, labels={}, replace=True, users=lambda _: ["db.1"])
+        store.commit([StagedData("db", staged, labels={}, replace=True)], users=lambda _: ["db.1"])
     with pytest.raises(VolumeError, match="not empty"):
-        store.commit("db", staged, labels={}, replace=False, users=lambda _: [])
-    store.commit("db", staged, labels={}, replace=True, users=lambda _: [])
+        store.commit([StagedData("db", staged, labels={}, replace=False)], users=lambda _: [])
+    store.commit([StagedData("db", staged, labels={}, replace=True)], users=lambda _: [])
     assert store.inspect("db").labels == {"a": "b"}
     VolumeStore(tmp_path)
     assert {path.name for path in tmp_path.rglob("*")} == {".lock", "db", "volume.json", "_data", "new"}
@@ -292,7 +292,7 @@ def test_a_commit_replaces_a_volume_only_if_it_may(tmp_path: Path) -> None:
 
 _WITH_A_MOUNT = """
 import pathlib, subprocess, sys, pytest
-from orch_agent.volumes.store import VolumeInUse, VolumeStore
+from orch_agent.volumes.store import StagedData, VolumeInUse, VolumeStore
 store = VolumeStore(root := pathlib.Path(sys.argv[1]))
 store.ensure("db")
 store.ensure("d")
@@ -303,7 +303,7 @@ for point in (root / "db" / sys.argv[2], store.stage("other")):
 for change in (
     lambda: store.remove("db"),
     lambda: store.stage("db"),
-    lambda: store.commit("db", staged, labels={}, replace=True, users=lambda _: []),
+    lambda: store.commit([StagedData("db", staged, labels={}, replace=True)], users=lambda _: []),
 ):
     with pytest.raises(VolumeInUse, match="unmount it first"):
         change()

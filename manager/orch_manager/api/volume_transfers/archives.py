@@ -32,7 +32,7 @@ class Export(Transfer):
 
     async def _run(self, context: Any, source: str, target: str) -> None:
         del context, target
-        source = source or self._only(await self._holders())
+        source = source or self._only(await self._holders(self._request.name))
         name = self._request.name
         node = self._name(source)
         await self._check_access([name], source)
@@ -64,7 +64,7 @@ class Import(Transfer):
 
     async def _plan_import(self, source: str, target: str) -> Plan:
         name = self._request.name
-        holders = await self._holders()
+        holders = await self._holders(name)
         if source and source not in holders:
             raise NotFound(self._what, f"node {self._name(source)} has no current copy", "see `orch volume ls`")
         if not source and holders:
@@ -88,12 +88,7 @@ class Import(Transfer):
             advice = "to restore the volume on another node, add --node NODE --force"
             raise FailedPrecondition(self._what, f"node {self._name(plan.target)} is down", advice)
         await self._check(plan)
-        if plan.source != plan.target and task_states.node_is_up(self._store.get(Node, plan.source)):
-            using = await self._read(planning.users, [name], plan.source)
-            group = await self._read(planning.with_companions, name, plan.source) if using else ()
-            if others := group[1:]:
-                why = f"{planning.names(using)} also needs {', '.join(others)} on {self._name(plan.source)}"
-                raise FailedPrecondition(self._what, why, f"first run: orch volume move {name} {self._name(target)}")
+        await self._check_companions(plan)
         return plan
 
     def _own_node(self) -> str:

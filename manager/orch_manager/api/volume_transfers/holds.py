@@ -32,6 +32,7 @@ from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.revisions import has_fallback
 from orch_model.services.standalone_runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
+from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHold
 from orch_rpc.errors import FailedPrecondition, OrchError
 from orch_support import loggers
@@ -183,6 +184,9 @@ class Holds:
 
         def write(transaction: Transaction) -> None:
             _require_hold(transaction, plan, operation_id)
+            volume_copies.forget(transaction, plan.source, plan.absent)
+            for name in plan.kept:
+                volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, superseded_below=1))
             for volume in plan.volumes:
                 volume_copies.record_restored(
                     transaction, volume, plan.target, replaces=[plan.source], is_contained=is_contained
@@ -199,7 +203,8 @@ def _is_outdated(transaction: Transaction, plan: Plan, volume: str) -> bool:
     """Returns whether another node has got the data since a plan was made, for example during an upload."""
     states = {copy.node_id: copy.state for copy in volume_copies.copies_of(transaction, volume)}
     if plan.source != plan.target:
-        return states.get(plan.source) in REPLACED
+        has_ended_loss = plan.is_import and plan.source not in states and CURRENT in states.values()
+        return has_ended_loss or states.get(plan.source) in REPLACED
     return states.get(plan.source) != CURRENT and CURRENT in states.values()
 
 

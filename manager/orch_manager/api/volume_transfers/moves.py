@@ -50,7 +50,8 @@ class Move(Transfer):
         if request.kind == request.KIND_EVACUATE:
             await self._evacuate(source)
         else:
-            await self._move(request.name, source or self._only(await self._holders()), target, force=request.force)
+            source = source or self._only(await self._holders(request.name))
+            await self._move(request.name, source, target, force=request.force)
 
     async def _evacuate(self, source: str) -> None:
         for name in await self._read(planning.movable_volumes, source):
@@ -68,7 +69,7 @@ class Move(Transfer):
         old, new = copy_on(self._store, name, source), copy_on(self._store, name, target)
         is_superseded = old is not None and old.state == SUPERSEDED
         is_replaced = old is not None and old.state in REPLACED
-        is_in_place = source == target and not is_replaced and source in await self._holders()
+        is_in_place = source == target and not is_replaced and source in await self._holders(name)
         has_moved = is_superseded and new is not None and new.state == CURRENT
         if is_in_place or has_moved:
             self._streams.say(f"Volume {name} is already on {self._name(target)}.")
@@ -106,24 +107,21 @@ class Move(Transfer):
             if any(actual_state(self._store, plan.source, volume) == DIVERGED for volume in listed):
                 raise self._no_current_copy(plan.source)
         needed_bytes = min(sum(found.size_bytes for _, found in sources.values()), defaults.SIZE_MAX_BYTES)
-        for target in targets:
-            plan = replace(plan, target=target)
+
+        async def open_target(attempt: AsyncExitStack, plan: Plan) -> list[_Copy]:
             copies = []
-            try:
-                for name, (reader, found) in sources.items():
-                    # An empty volume is never worth more than old data.
-                    there = copy_on(self._store, name, target)
-                    is_superseded = there is not None and there.state == SUPERSEDED
-                    may_replace = plan.force or (is_superseded and not found.is_empty)
-                    write = calls.VolumeWriteCall(
-                        name=name, exact=True, replace=may_replace, needed_bytes=needed_bytes, labels=found.labels
-                    )
-                    copies.append(_Copy(name, reader, await self._open_writer(stack, plan, write), found.size_bytes))
-                break
-            except (ResourceExhausted, FailedPrecondition):
-                if target == targets[-1]:
-                    raise
-        return plan, copies
+            for name, (reader, found) in sources.items():
+                # An empty volume is never worth more than old data.
+                there = copy_on(self._store, name, plan.target)
+                is_superseded = there is not None and there.state == SUPERSEDED
+                may_replace = plan.force or (is_superseded and not found.is_empty)
+                write = calls.VolumeWriteCall(
+                    name=name, exact=True, replace=may_replace, needed_bytes=needed_bytes, labels=found.labels
+                )
+                copies.append(_Copy(name, reader, await self._open_writer(attempt, plan, write), found.size_bytes))
+            return copies
+
+        return await self._open_first(stack, [replace(plan, target=target) for target in targets], open_target)
 
     async def _copy(self, plan: Plan, copy: _Copy) -> int:
         """Copies a volume to the target's staging directory, verifies it there, and returns its size."""

@@ -41,6 +41,10 @@ class Plan:
     target: str
     force: bool
     is_import: bool = False
+    #: The new volumes in which the target keeps the data that a restore replaces.
+    kept: tuple[str, ...] = ()
+    #: The volumes of a restored group that the source does not have. Their records there only carry the hold.
+    absent: tuple[str, ...] = ()
 
 
 class _Rejection(NamedTuple):

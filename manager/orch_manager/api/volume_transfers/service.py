@@ -10,6 +10,7 @@ from typing import Any, Final
 from orch_manager.api.volume_transfers.archives import Export, Import
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
+from orch_manager.api.volume_transfers.restores import Restore
 from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -30,6 +31,7 @@ _KINDS: Final[Mapping[int, type[Transfer]]] = {
     VolumeTransfer.KIND_IMPORT: Import,
     VolumeTransfer.KIND_MOVE: Move,
     VolumeTransfer.KIND_EVACUATE: Move,
+    VolumeTransfer.KIND_RESTORE: Restore,
 }
 
 

@@ -12,11 +12,14 @@ from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.state.volume_copies import node_name
 from orch_proto import defaults
 from orch_proto.node_pb2 import BuildProgress, ImageTransfer, RelayCall, RelayInput, RelayOutput, VolumeReport
-from orch_rpc.errors import Unavailable, from_call_error
+from orch_rpc.errors import FailedPrecondition, Unavailable, from_call_error
 from orch_support.cancellation import TaskGroup
 
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
+_IDLE_S: Final = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
+#: These describe the backup target. A client would take them for a verdict on its own certificate or call.
+_TARGET_CODES: Final = ("PERMISSION_DENIED", "UNAUTHENTICATED", "DEADLINE_EXCEEDED", "DATA_LOSS")
 _REPEAT: Final = "no data was lost; repeat the command when the node is ready"
 
 
@@ -85,6 +88,11 @@ class TransferStreams:
         if not self._outputs.full():
             self._outputs.put_nowait(RelayOutput(build_progress=BuildProgress(text=text)))
 
+    async def wait_for(self, node_id: str) -> None:
+        """Waits for a node that counts as ready, but has no session with this leader."""
+        while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
+            await asyncio.sleep(_WATCH_S)
+
     @asynccontextmanager
     async def open(self, what: str, node_id: str, call: RelayCall) -> AsyncIterator[tuple[NodeEnd, VolumeReport]]:
         """Starts a call on a node, and yields its end with its first report.
@@ -92,24 +100,26 @@ class TransferStreams:
         Raises:
             OrchError: the node is unreachable or refuses. Later failures end the whole transfer.
         """
-        while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
-            await asyncio.sleep(_WATCH_S)
+        await self.wait_for(node_id)
         name = node_name(self._registry.store, node_id)
         session = self._registry.sessions.get(node_id)
         if session is None:
             raise Unavailable(what, f"node {name} is unreachable", "repeat the command when it is ready: orch node ls")
         async with self._broker.open(node_id, call) as relay:
-            self._active_s = self._registry.clock.monotonic_s()
-            tasks = [self._group.create_task(self._watch(what, node_id, session))]
+            end = NodeEnd(relay)
+            outputs = relay.outputs()
             try:
-                end = NodeEnd(relay)
-                outputs = relay.outputs()
-                first = await self._next(what, name, outputs)
-                tasks.append(self._group.create_task(self._pump(what, name, outputs, end, tasks[0])))
+                async with asyncio.timeout(_IDLE_S):
+                    first = await self._next(what, name, outputs)
+            except TimeoutError:
+                raise _stalled(what, name) from None
+            watching = self._group.create_task(self._watch(what, node_id, session))
+            pumping = self._group.create_task(self._pump(what, name, outputs, end, watching))
+            try:
                 yield end, first.volume
             finally:
-                for task in tasks:
-                    task.cancel()
+                watching.cancel()
+                pumping.cancel()
 
     async def _next(self, what: str, name: str, outputs: AsyncIterator[RelayOutput]) -> RelayOutput:
         output = await anext(outputs, None)
@@ -117,7 +127,8 @@ class TransferStreams:
         if output is None or output.error.code == "UNAVAILABLE":
             raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
         if output.HasField("error"):
-            kind = type(from_call_error(output.error.code, ""))
+            code = output.error.code
+            kind = FailedPrecondition if code in _TARGET_CODES else type(from_call_error(code, ""))
             raise kind(what, f"on {name}: {output.error.message}", output.error.advice)
         return output
 
@@ -142,10 +153,14 @@ class TransferStreams:
 
     async def _watch(self, what: str, node_id: str, session: object) -> None:
         """Fails when the node's session ends. A node that loses power does not close its streams."""
-        limit_s = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
         name = node_name(self._registry.store, node_id)
         while self._registry.sessions.get(node_id) is session:
-            if self._registry.clock.monotonic_s() - self._active_s > limit_s:
-                raise Unavailable(what, f"nothing was copied for {limit_s:g} s", f"check the disk of node {name}")
+            if self._registry.clock.monotonic_s() - self._active_s > _IDLE_S:
+                raise _stalled(what, name)
             await asyncio.sleep(_WATCH_S)
         raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
+
+
+def _stalled(what: str, node: str) -> FailedPrecondition:
+    """A client would repeat the transfer after `Unavailable`, and keep the volume's users down for as long again."""
+    return FailedPrecondition(what, f"nothing was copied for {_IDLE_S:g} s", f"check the disk of node {node}")

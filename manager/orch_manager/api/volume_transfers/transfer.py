@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -50,6 +50,8 @@ from orch_rpc.errors import (
     InvalidArgument,
     NotFound,
     OrchError,
+    ResourceExhausted,
+    Unavailable,
     from_call_error,
 )
 from orch_support import loggers
@@ -114,9 +116,8 @@ class Transfer(ABC):
     async def _check_access(self, volumes: Sequence[str], *node_ids: str) -> None:
         await self._read(planning.check_access, current_call().caller, self._kind, volumes, *node_ids)
 
-    async def _holders(self) -> list[str]:
-        """Returns the nodes that have the volume's data. Anonymous volumes, for example, are not on record."""
-        name = self._request.name
+    async def _holders(self, name: str) -> list[str]:
+        """Returns the nodes that have a volume's data. Anonymous volumes, for example, are not on record."""
         node_calls = self._leader.node_calls
         if copies_of(self._store, name):
             return [copy.node_id for copy in current_copies(self._store, name)]
@@ -163,6 +164,37 @@ class Transfer(ABC):
         await self._read(planning.check_quota, plan)
         await self._read(planning.check_target, plan)
 
+    async def _check_companions(self, plan: Plan) -> None:
+        """Checks that new data on another node does not separate running tasks from their other volumes."""
+        if plan.source == plan.target or not task_states.node_is_up(self._store.get(Node, plan.source)):
+            return
+        name = plan.volumes[0]
+        using = await self._read(planning.users, [name], plan.source)
+        group = await self._read(planning.with_companions, name, plan.source) if using else ()
+        if others := [each for each in group if each not in plan.volumes]:
+            why = f"{planning.names(using)} also needs {', '.join(others)} on {self._name(plan.source)}"
+            raise FailedPrecondition(plan.what, why, f"first run: orch volume move {name} {self._name(plan.target)}")
+
+    async def _open_first(
+        self,
+        stack: AsyncExitStack,
+        plans: Sequence[Plan],
+        open_target: Callable[[AsyncExitStack, Plan], Awaitable[_Result]],
+    ) -> tuple[Plan, _Result]:
+        """Prepares the first target that answers and has room. If there is none, raises the error of the first."""
+        errors = []
+        # A node that has just lost its session still counts as ready.
+        for plan in sorted(plans, key=lambda each: self._leader.broker.is_awaited(each.target)):
+            try:
+                async with AsyncExitStack() as attempt:
+                    await self._check(plan)
+                    opened = await open_target(attempt, plan)
+                    stack.push_async_exit(attempt.pop_all())
+                    return plan, opened
+            except (ResourceExhausted, FailedPrecondition, Unavailable) as error:
+                errors.append(error)
+        raise errors[0]
+
     async def _open_writer(self, stack: AsyncExitStack, plan: Plan, call: calls.VolumeWriteCall) -> NodeEnd:
         node = self._name(plan.target)
         async with AsyncExitStack() as attempt:
@@ -206,12 +238,21 @@ class Transfer(ABC):
 
     async def _finish(self, plan: Plan, sizes: dict[str, int], replaced: Sequence[tuple[Task, str]]) -> None:
         """Reports the result, and waits until the tasks that were running run again."""
-        source = self._name(plan.source) if plan.source != plan.target else ""
-        target = self._name(plan.target)
         for name, size_bytes in sizes.items():
-            _log.info("volume.switched", volume=name, source=source, target=target, bytes=size_bytes, by=self._verb)
-            result = TransferredVolume(name=name, source=source, target=target, size_bytes=size_bytes)
-            await self._streams.send(RelayOutput(transferred=result))
+            await self._report(plan, TransferredVolume(name=name, size_bytes=size_bytes))
+        await self._wait_for_users(plan, replaced)
+
+    async def _report(self, plan: Plan, result: TransferredVolume) -> None:
+        """Adds the nodes to a result, and sends it."""
+        has_old_copy = plan.source != plan.target and copy_on(self._store, result.name, plan.source) is not None
+        source = result.source = self._name(plan.source) if has_old_copy else ""
+        target = result.target = self._name(plan.target)
+        size_bytes = result.size_bytes
+        _log.info("volume.switched", volume=result.name, source=source, target=target, bytes=size_bytes, by=self._verb)
+        await self._streams.send(RelayOutput(transferred=result))
+
+    async def _wait_for_users(self, plan: Plan, replaced: Sequence[tuple[Task, str]]) -> None:
+        target = self._name(plan.target)
         awaited = [(task, new) for task, new in replaced if task.status.state == task_states.RUNNING]
         if awaited:
             self._streams.say(f"Starting {planning.names([task for task, _ in awaited])} on {target}")
@@ -227,7 +268,7 @@ class Transfer(ABC):
                 if not task.slot:  # the task of a global service, whose copy was replaced
                     await self._warn(problem)
                     continue
-                what = f"volume {', '.join(sizes)} is now on {target}, but its users are not running"
+                what = f"volume {', '.join(plan.volumes)} is now on {target}, but its users are not running"
                 raise FailedPrecondition(what, problem, f"see orch ps {task.service_name}")
 
 

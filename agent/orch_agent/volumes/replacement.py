@@ -1,0 +1,81 @@
+"""Replaces the directories of several volumes as if in one step.
+
+A database must not start with its tables from one moment and its log from another. So a journal is written first, and
+whoever finds it after a crash finishes the work. The caller holds the lock of the volumes' directory.
+"""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from orch_images import files
+from orch_support.state_files import remove_file, sync_directory, write_file
+
+_JOURNAL: Final = ".replacing"
+
+
+class Replacement(msgspec.Struct, frozen=True):
+    """One volume's part. The names are those of entries in the volumes' directory."""
+
+    volume: str
+    staging: str
+    #: That of the directory with the new data. It tells whether the directories have been swapped.
+    inode: int
+    #: The next name of the old directory. If it is empty, the old directory stays at `staging`.
+    keep_as: str
+
+
+class Replacer:
+    """Replaces directories below `root`. `mark_kept` gets each old directory just before it becomes a volume."""
+
+    def __init__(self, root: Path, mark_kept: Callable[[Path], None]) -> None:
+        self._root = root
+        self._mark_kept = mark_kept
+
+    def replace(self, replacements: Sequence[Replacement]) -> None:
+        """Replaces all of the volumes or none."""
+        self.finish()
+        write_file(self._root / _JOURNAL, msgspec.json.encode(replacements))
+        self.finish()
+
+    def finish(self) -> None:
+        """Completes what the journal describes. Until this succeeds, a staging directory may have data to keep."""
+        journal = self._root / _JOURNAL
+        if not journal.exists():
+            return
+        try:
+            replacements = msgspec.json.decode(journal.read_bytes(), type=list[Replacement])
+        except msgspec.DecodeError as error:
+            raise OSError(f"{journal} is damaged; save the .staging directories beside it, and remove it") from error
+        try:
+            for each in replacements:
+                if not self._is_swapped(each):
+                    self._swap(each)
+        except OSError:
+            # The users are about to start again, so it would be too late to finish this afterwards.
+            for each in filter(self._is_swapped, replacements):
+                self._swap(each)
+            remove_file(journal)
+            raise
+        for each in replacements:
+            old = self._root / each.staging
+            if each.keep_as and old.exists():
+                self._mark_kept(old)
+                old.rename(self._root / each.keep_as)
+        sync_directory(self._root)
+        remove_file(journal)
+
+    def _is_swapped(self, replacement: Replacement) -> bool:
+        staging = self._root / replacement.staging
+        return not staging.exists() or staging.stat().st_ino != replacement.inode
+
+    def _swap(self, replacement: Replacement) -> None:
+        staging, volume = self._root / replacement.staging, self._root / replacement.volume
+        if not volume.exists():
+            staging.rename(volume)
+        elif not staging.exists():
+            volume.rename(staging)
+        else:
+            files.exchange(staging, volume)

@@ -1,0 +1,264 @@
+"""Restores volumes from the backup target: an import with another source, which keeps what it replaces."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from orch_manager.api.volume_transfers import planning
+from orch_manager.api.volume_transfers.planning import Plan
+from orch_manager.api.volume_transfers.streams import NodeEnd
+from orch_manager.api.volume_transfers.transfer import Transfer
+from orch_manager.backups.steps import BackupSteps, require_backup_support
+from orch_manager.state.backups import settings_of
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.task_states import node_is_up
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    copies_of,
+    copy_on,
+    current_copies,
+    local_volumes,
+    lost_copies,
+    require_room,
+)
+from orch_manager.store.tables import StoreReader
+from orch_model.access.teams import ADMINISTRATORS, describe_owner
+from orch_model.backups.repositories import repository_of, unlocked
+from orch_model.job_runs import utc_minute
+from orch_model.volumes.copies import name_before_restore
+from orch_proto import defaults
+from orch_proto.backups_pb2 import BackupSettings, BackupSource, SavedBackup
+from orch_proto.node_pb2 import ImageTransfer, TransferredVolume, VolumeWriteCall
+from orch_proto.objects_pb2 import Node, Volume
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
+
+#: No team can have this name, so the names that start with it are the administrators'.
+_NO_TEAM: Final = "service"
+
+
+class Restore(Transfer):
+    """Restores a volume and those that were saved with it, or one volume under a new name."""
+
+    async def _run(self, context: Any, source: str, target: str) -> None:
+        del context, source
+        request = self._request
+        settings = settings_of(self._store)
+        if settings is None:
+            raise FailedPrecondition(self._what, "the cluster has no backup target", "see orch backup target --help")
+        if request.new_name:
+            await self._check_new_name()
+        self._streams.say(f"Reading the backups of {request.name}")
+        backups = await self._choose_backups(settings)
+        source = await self._source(list(backups), target)
+        volumes = await self._volumes_beside(list(backups), source)
+        targets = [target] if target else await self._targets(volumes, source)
+        force = not request.new_name
+        plans = [Plan(self._what, volumes, source or each, each, force, is_import=True) for each in targets]
+        await self._restore(plans, self._write_calls(settings, volumes, backups), backups[volumes[0]].time_unix_ms)
+
+    async def _check_new_name(self) -> None:
+        name = self._request.new_name
+        await self._check_name(name)
+        if copies_of(self._store, name) or await self._holders(name):
+            raise AlreadyExists(self._what, f"volume {name} exists", "give --as another name")
+
+    # ---- which backups -------------------------------------------------------------------------------
+
+    async def _choose_backups(self, settings: BackupSettings) -> dict[str, SavedBackup]:
+        """Returns the backups of the newest complete moment, by the volume to fill. The named one comes first."""
+        request = self._request
+        candidates = await self._candidates(settings)
+        if request.new_name:
+            return {request.new_name: candidates[-1]}
+        listed = {request.name: candidates}
+        for backup in reversed(candidates):
+            group = list(dict.fromkeys([request.name, *backup.group]))
+            for name in group:
+                if name not in listed:
+                    await self._check_name(name)  # a node has written the list of the group
+                    listed[name] = self._owned(await self._list(settings, name), name)
+            found = {name: each for name in group for each in listed[name] if each.time_unix_ms == backup.time_unix_ms}
+            if len(found) < len(group):
+                continue
+            if backup is not candidates[-1]:
+                newest = utc_minute(candidates[-1].time_unix_ms)
+                await self._warn(f"the backup of {newest} lacks a volume of its group, so an earlier one is used")
+            return found
+        why = f"no backup has all of {', '.join(candidates[-1].group)} from the same moment"
+        raise NotFound(self._what, why, "to get this volume alone, add --as NAME")
+
+    async def _candidates(self, settings: BackupSettings) -> list[SavedBackup]:
+        """Returns the named volume's backups that the request allows, oldest first. There is at least one."""
+        request = self._request
+        destination = request.new_name or request.name
+        listed = await self._list(settings, request.name)
+        # Times are shown in whole seconds, and such a time must select its backup.
+        in_time = [each for each in listed if each.time_unix_ms // 1000 <= request.at_unix_ms // 1000]
+        wanted = in_time if request.at_unix_ms else listed
+        candidates = self._owned(wanted, destination)
+        if wanted and wanted[-1] not in candidates and not current_call().caller.team:
+            why = f"its backup of {utc_minute(wanted[-1].time_unix_ms)} belongs to {describe_owner(wanted[-1].team)}"
+            if not candidates:
+                advice = "restore it with --as and a name that no team has; then export that volume, and import it"
+                raise NotFound(self._what, why, advice)
+            await self._warn(f"volume {request.name}: {why}, so an earlier one is used")
+        if candidates:
+            return candidates
+        if later := self._owned(listed, destination):
+            why = f"its oldest backup is from {utc_minute(later[0].time_unix_ms)}"
+            raise NotFound(self._what, why, f"`orch backup ls {request.name}` lists the times")
+        raise NotFound(self._what, "the target has no backup of it", "`orch backup ls` lists the volumes with backups")
+
+    async def _list(self, settings: BackupSettings, volume: str) -> list[SavedBackup]:
+        steps = BackupSteps(self._store, self._leader.broker, self._leader.node_id)
+        return await steps.list_backups(self._what, settings, repository_of(volume))
+
+    def _owned(self, backups: Sequence[SavedBackup], destination: str) -> list[SavedBackup]:
+        """Returns the backups that may fill a volume. Its name may have belonged to another team before."""
+        owner = owner_by_name(self._store, Volume, destination)
+        if self._request.new_name and owner == ADMINISTRATORS:
+            return list(backups)
+        return [each for each in backups if each.team == owner]
+
+    # ---- which nodes ---------------------------------------------------------------------------------
+
+    async def _source(self, volumes: Sequence[str], target: str) -> str:
+        """Returns the node whose copies are replaced, which may be down or removed. Empty if there are no copies."""
+        for name in volumes:
+            if holders := _places(self._store, name) or await self._holders(name):
+                return target if target in holders else self._only(holders, "--node")
+        return ""
+
+    async def _volumes_beside(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
+        """Leaves out the volumes that have gone to another node since the backup. They have other users by now."""
+        beside = []
+        for name in volumes:
+            places = [copy.node_id for copy in copies_of(self._store, name) if copy.state == CURRENT]
+            if places and source not in places:
+                node = self._name(places[0])
+                await self._warn(f"{name} was saved at the same time, but is now on {node}, so it stays as it is")
+            else:
+                beside.append(name)
+        return tuple(beside)
+
+    async def _targets(self, volumes: tuple[str, ...], source: str) -> list[str]:
+        """Returns the nodes to try, if the user has named none."""
+        await self._streams.wait_for(source)
+        if node_is_up(self._store.get(Node, source)):
+            await self._read(planning.check_default_target, Plan(self._what, volumes, source, source, force=True))
+            return [source]
+        suitable = await self._read(planning.suitable_targets, self._what, volumes, source)
+        # The users' other volumes may have been brought back already.
+        others = await self._read(_other_volumes, volumes, source)
+        attracting = {copy.node_id for name in others for copy in current_copies(self._store, name)}
+        return [each for each in suitable if each in attracting] or suitable
+
+    # ---- the steps -----------------------------------------------------------------------------------
+
+    def _write_calls(
+        self, settings: BackupSettings, volumes: Sequence[str], backups: Mapping[str, SavedBackup]
+    ) -> list[VolumeWriteCall]:
+        request = self._request
+        now_ms = self._leader.registry.clock.unix_ms()
+        writes = []
+        for name in volumes:
+            repository = unlocked(repository_of(request.name if request.new_name else name), settings.recovery_key)
+            write = VolumeWriteCall(
+                name=name,
+                replace=not request.new_name,
+                needed_bytes=backups[name].size_bytes,
+                backup=BackupSource(target=settings.target, repository=repository, backup_id=backups[name].id),
+                keep_as=kept_name(self._store, name, now_ms),
+                group_size=len(volumes),
+            )
+            writes.append(write)
+        return writes
+
+    async def _restore(self, plans: Sequence[Plan], writes: Sequence[VolumeWriteCall], time_unix_ms: int) -> None:
+        with self._holds.operation() as operation_id:
+            async with AsyncExitStack() as stack:
+                opening = partial(self._open_writers, writes=writes, group_id=operation_id)
+                plan, writers = await self._open_first(stack, plans, opening)
+                absent = tuple(name for name in plan.volumes if not copy_on(self._store, name, plan.source))
+                if plan.source != plan.target:
+                    plan = replace(plan, absent=absent)
+                elif absent == plan.volumes and not await self._read(planning.users, absent, plan.target):
+                    await self._holds.take(plan, operation_id)  # a task must not start with an empty volume meanwhile
+                node = self._name(plan.target)
+                self._streams.say(f"Restoring {', '.join(plan.volumes)} as of {utc_minute(time_unix_ms)} on {node}")
+                for writer in writers:
+                    staged = await writer.step(end_of_data=True)
+                    await self._warn(*staged.warnings)
+                # The users have run until now, so a damaged backup has cost no downtime.
+                await self._check(plan)
+                replaced = await self._stop_users(plan, operation_id)
+                kept = {each.name: each.keep_as for each in writes if await self._has_data(each.name, plan.target)}
+                await self._switch(replace(plan, kept=tuple(kept.values())), operation_id, writers)
+        for write in writes:
+            result = TransferredVolume(name=write.name, size_bytes=write.needed_bytes, kept_as=kept.get(write.name))
+            result.backup_time_unix_ms = time_unix_ms
+            await self._report(plan, result)
+        await self._warn_about_source(plan)
+        try:
+            await self._wait_for_users(plan, replaced)
+        except FailedPrecondition as error:  # the user must still learn where the earlier data is
+            await self._warn(f"{error.why}; {error.advice}")
+
+    async def _open_writers(
+        self, stack: AsyncExitStack, plan: Plan, *, writes: Sequence[VolumeWriteCall], group_id: str
+    ) -> list[NodeEnd]:
+        require_backup_support(self._store, plan.what, plan.target)
+        await self._check_companions(plan)
+        writers: list[NodeEnd] = []
+        needed_bytes = min(sum(write.needed_bytes for write in writes), defaults.SIZE_MAX_BYTES)
+        for write in writes:
+            if await self._has_data(write.name, plan.target):
+                await self._read(require_room, write.keep_as, plan.what)
+            call = VolumeWriteCall(group_id=group_id)
+            call.MergeFrom(write)
+            if not writers:  # the first call checks the space for all
+                call.needed_bytes = needed_bytes
+            writer = await self._open_writer(stack, plan, call)
+            writer.shown = ImageTransfer(
+                volume=write.name, peer=self._name(plan.target), total_bytes=write.needed_bytes
+            )
+            writers.append(writer)
+        return writers
+
+    async def _has_data(self, name: str, node_id: str) -> bool:
+        return not all(volume.is_empty for volume in await self._listed(name, node_id))
+
+    async def _warn_about_source(self, plan: Plan) -> None:
+        source = self._store.get(Node, plan.source)
+        node = self._name(plan.source)
+        if plan.source == plan.target or node_is_up(source):
+            return
+        if source is not None:
+            await self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
+        others = await self._read(_other_volumes, plan.volumes, plan.target)
+        if awaited := ", ".join(name for name in others if _places(self._store, name) == [plan.source]):
+            await self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to go on")
+
+
+def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
+    """Returns a name for the data that a restore replaces. It has the volume's owner, which its name may not show."""
+    owner = owner_by_name(reader, Volume, volume)
+    name = name_before_restore(volume, now_ms)
+    return name if owner_by_name(reader, Volume, name) == owner else f"{owner or _NO_TEAM}.{name}"
+
+
+def _places(reader: StoreReader, volume: str) -> list[str]:
+    """Returns the nodes that have a volume's data or, if it is lost, one that had it."""
+    current = [copy for copy in copies_of(reader, volume) if copy.state == CURRENT]
+    return [copy.node_id for copy in current or lost_copies(reader, volume)[:1]]
+
+
+def _other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> list[str]:
+    """Returns what the users of a node's copies, and their pods, mount besides."""
+    needed = {name for task in planning.dependents(reader, volumes, node_id) for name in local_volumes(task)}
+    return sorted(needed.difference(volumes))

@@ -1,0 +1,147 @@
+"""The leader's part of a restore: which backups, which node, and what is kept."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from orch_manager.api.volume_transfers import restores
+from orch_manager.api.volume_transfers.streams import TransferStreams
+from orch_manager.backups.steps import BackupSteps
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.volume_copies import CURRENT, DIVERGED
+from orch_model.backups.repositories import repository_of
+from orch_proto.backups_pb2 import BackupSettings, SavedBackup
+from orch_proto.control_pb2 import RemoveRequest, VolumeTransfer
+from orch_proto.node_pb2 import RelayCall, TransferredVolume, VolumeReport
+from orch_proto.objects_pb2 import Volume
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
+from orch_rpc.errors import AlreadyExists, NotFound, Unavailable
+from simulation.cluster import SimulatedCluster
+from simulation.node_rig import DOWN_S
+from simulation.volume_rig import copies, database, deploy, places, simulated, tasks
+
+PAIR = ("data", "wal")
+
+
+class Nodes(TransferStreams):
+    """Nodes that agree to every step, unless they are unreachable."""
+
+    unreachable: Collection[str] = ()
+
+    @asynccontextmanager
+    async def open(self, what: str, node_id: str, _call: RelayCall) -> AsyncIterator[tuple[Any, VolumeReport]]:
+        if node_id in self.unreachable:
+            raise Unavailable(what, f"node {node_id} is unreachable")
+        end = AsyncMock()
+        end.step.return_value = end.reports.get.return_value = VolumeReport(fingerprint="same")
+        yield end, VolumeReport(is_empty=True)
+
+
+async def transfer(cluster: SimulatedCluster, request: VolumeTransfer, *unreachable: str) -> list[TransferredVolume]:
+    api = cluster.manager.control._transfers
+    streams = Nodes(api.registry, api.broker)
+    streams.unreachable = unreachable
+    outputs = [output async for output in streams.run(api.transfer(streams, request).run(None))]
+    await asyncio.sleep(5)
+    return [output.transferred for output in outputs if output.HasField("transferred")]
+
+
+def saved(volume: str = "data", time_ms: int = 1500, **fields: Any) -> SavedBackup:
+    return SavedBackup(id=f"{volume}{time_ms}", repository=repository_of(volume), time_unix_ms=time_ms, **fields)
+
+
+async def restore(
+    cluster: SimulatedCluster, backups: Sequence[SavedBackup], name: str = "data", **options: Any
+) -> list[TransferredVolume]:
+    listing = AsyncMock(side_effect=lambda *call: [each for each in backups if each.repository == call[-1]])
+    with (
+        patch.object(BackupSteps, "list_backups", listing),
+        patch.object(restores, "settings_of", return_value=BackupSettings()),
+    ):
+        return await transfer(cluster, VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, **options))
+
+
+async def lose_node2(cluster: SimulatedCluster, *, is_removed: bool) -> None:
+    cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    if is_removed:
+        await cluster.manager.control.Remove(RemoveRequest(kind=OBJECT_KIND_NODE, id="node2", force=True), None)
+        await asyncio.sleep(5)
+
+
+@simulated
+async def test_a_restore_keeps_what_it_replaces(cluster: SimulatedCluster) -> None:
+    """A time in whole seconds, as it is shown, selects its backup."""
+    cluster.agents[2].volumes.volumes.add(name="data")
+    (before,) = tasks(cluster)
+    with pytest.raises(NotFound, match="its oldest backup"):
+        await restore(cluster, [saved()], at_unix_ms=999)
+    (result,) = await restore(cluster, [saved(), saved(time_ms=2000)], at_unix_ms=1000)
+    assert (result.target, result.source, result.backup_time_unix_ms) == ("node2", "", 1500)
+    assert copies(cluster, result.kept_as) == {"node2": (DIVERGED, [])}
+    assert places(cluster) == ["node2"]
+    assert tasks(cluster)[0].id != before.id
+
+
+@simulated
+async def test_a_group_comes_from_one_moment_to_a_node_that_is_up(cluster: SimulatedCluster) -> None:
+    """The copy on the node that is down diverges. A member that it never had gets no record there."""
+    await lose_node2(cluster, is_removed=False)
+    backups = [saved("data", group=PAIR), saved("wal", group=PAIR), saved("data", 9000, group=PAIR)]
+    data, wal = await restore(cluster, backups)
+    assert data.backup_time_unix_ms == wal.backup_time_unix_ms == 1500
+    assert (data.source, wal.source) == ("node2", "")
+    assert copies(cluster) == {data.target: (CURRENT, ["shop_db.1"]), "node2": (DIVERGED, [])}
+    assert list(copies(cluster, "wal")) == places(cluster) == [data.target]
+
+
+@simulated
+async def test_lost_volumes_return_to_one_node_that_suits_their_users(cluster: SimulatedCluster) -> None:
+    """That also holds if they were saved separately."""
+    spec = database()
+    spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
+    await deploy(cluster, spec)
+    await lose_node2(cluster, is_removed=True)
+    (data,) = await restore(cluster, [saved()], target="node1")
+    assert not data.source
+    assert places(cluster) == [""]
+    await restore(cluster, [saved("wal")], "wal")
+    assert copies(cluster) == copies(cluster, "wal") == {"node1": (CURRENT, ["shop_db.1"])}
+    assert places(cluster) == ["node1"]
+
+
+@simulated
+async def test_a_restore_under_a_new_name_touches_nothing_else(cluster: SimulatedCluster) -> None:
+    """The name must be free."""
+    before = tasks(cluster)
+    (result,) = await restore(cluster, [saved(group=PAIR)], new_name="trial")
+    assert copies(cluster, "trial") == {result.target: (CURRENT, [])}
+    assert tasks(cluster) == before
+    with pytest.raises(AlreadyExists):
+        await restore(cluster, [saved()], new_name="trial")
+
+
+@simulated
+async def test_a_team_never_gets_the_backup_of_an_earlier_owner_of_the_name(cluster: SimulatedCluster) -> None:
+    """Only the administrators can have it. Nor does kept data pass to a team because of its name."""
+    await cluster.set_team("blog")
+    backups = [saved("blog-old_data", team="blog-old")]
+    for new_name in ("", "blog_trial"):
+        with pytest.raises(NotFound, match="belongs to team blog-old"):
+            await restore(cluster, backups, "blog-old_data", new_name=new_name)
+    assert await restore(cluster, backups, "blog-old_data", new_name="trial")
+    await cluster.set_team("data-before")
+    assert not owner_by_name(cluster.store, Volume, restores.kept_name(cluster.store, "data", 0))
+
+
+@simulated
+async def test_a_drain_tries_the_next_node(cluster: SimulatedCluster) -> None:
+    """The least busy one has just stopped answering."""
+    await transfer(cluster, VolumeTransfer(kind=VolumeTransfer.KIND_EVACUATE, source="node2"), "node0")
+    assert places(cluster) == ["node1"]
