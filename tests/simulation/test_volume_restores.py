@@ -71,7 +71,7 @@ async def lose_node2(cluster: SimulatedCluster, *, is_removed: bool) -> None:
     cluster.agents[2].connected = False
     await asyncio.sleep(DOWN_S + 10)
     if is_removed:
-        await cluster.manager.control.Remove(RemoveRequest(kind=OBJECT_KIND_NODE, id="node2", force=True), None)
+        await cluster.manager.control.Remove(RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", force=True), None)
         await asyncio.sleep(5)
 
 
