@@ -22,14 +22,14 @@ venv=${ORCH_VENV:-.venv}
 # Each entry is WHAT:PACKAGE, where WHAT is a command, a library or a pattern of files that the Debian package provides.
 node_needs=(
   ip:iproute2 nft:nftables mount:mount libseccomp.so.2:libseccomp2 '/etc/ssl/certs/ca-*.crt:ca-certificates' haproxy:haproxy
-  mkfs.ext4:e2fsprogs libnftables.so.1:libnftables1
+  mkfs.ext4:e2fsprogs libnftables.so.1:libnftables1 restic:restic rsync:rsync ssh:openssh-client
 )
 # compose-examples/ builds its images from these. redis-tools contains the Redis server, but no service that starts it.
 example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python3' redis-check-rdb:redis-tools curl:curl)
 test_needs=(
   conntrack:conntrack prometheus:prometheus promtool:prometheus newuidmap:uidmap slirp4netns:slirp4netns
   apparmor_parser:apparmor
-  docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git ssh-agent:openssh-client
+  docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils debootstrap:debootstrap
   openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client pebble:pebble
   h2load:nghttp2-client patchelf:patchelf

@@ -10,9 +10,14 @@ from pathlib import Path
 MEMORY_BYTES_MAX = 2 << 30
 
 
+def prefer_for_oom_kill() -> None:
+    """Makes the kernel kill this process before any task or daemon when memory runs out."""
+    Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
+
+
 def limit_memory() -> None:
     """Limits this process, which no quota's cgroup holds, and each program that it starts."""
-    Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")  # killed before any task or daemon
+    prefer_for_oom_kill()
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if not 0 <= hard <= MEMORY_BYTES_MAX:
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, hard))
@@ -26,7 +31,7 @@ def charge_to(cgroups: Sequence[str]) -> None:
     """
     for cgroup in cgroups:
         # At the limit, the kernel kills this process rather than one of the task's.
-        Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
+        prefer_for_oom_kill()
         try:
             Path(cgroup, "cgroup.procs").write_text("0", encoding="ascii")
         except OSError as error:

@@ -7,7 +7,7 @@ to `outside`. The new root has no /proc, whose links would lead back to the node
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
@@ -28,13 +28,22 @@ def outside(function: Callable[[], _Result]) -> _Result:
     return _outside[0].submit(function).result() if _outside else function()
 
 
-def enter(*, writable: Collection[Path], readable: Collection[Path], hidden: Collection[Path]) -> None:
+def enter(
+    *,
+    writable: Collection[Path],
+    readable: Collection[Path],
+    hidden: Collection[Path],
+    sources: Mapping[Path, Path] = {},
+    files: Mapping[Path, bytes] = {},
+) -> None:
     """Moves this thread, and the threads and processes that it starts later, into a new root with an empty /tmp.
 
     Args:
-        writable: the directories that can be changed. They keep their paths.
+        writable: the directories that can be changed.
         readable: the directories, files and devices that can be read. Missing ones are skipped.
         hidden: directories that appear empty even if a readable one contains them.
+        sources: for a writable or readable directory, the node's directory that appears in its place.
+        files: the content of further files that can be read.
 
     Raises:
         KernelError, OSError: the root cannot be created. The process must then exit.
@@ -45,9 +54,12 @@ def enter(*, writable: Collection[Path], readable: Collection[Path], hidden: Col
     unshare(CLONE_NEWNS)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
     # Files are copied, because the node replaces some of them, and nothing can be mounted on a deleted file.
-    copies = {path: path.read_bytes() for path in readable if path.is_file()}
-    shown = {path: _clone(path, _READ_ONLY) for path in readable if path not in copies and path.exists()}
-    changeable = {_TEMPORARY: _tmpfs()} | {path: _clone(path, _DATA_ONLY) for path in writable}
+    origin = {path: sources.get(path, path) for path in (*readable, *writable)}
+    copies = {path: origin[path].read_bytes() for path in readable if origin[path].is_file()} | dict(files)
+    shown = {
+        path: _clone(origin[path], _READ_ONLY) for path in readable if path not in copies and origin[path].exists()
+    }
+    changeable = {_TEMPORARY: _tmpfs()} | {path: _clone(origin[path], _DATA_ONLY) for path in writable}
     root = _tmpfs()
     _attach(root, Path("/proc"))  # any directory will do
     os.fchdir(root)

@@ -27,6 +27,12 @@ if [ ! -x "$prefix/bin/restic" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge restic=0
 fi
 
+# An S3 server for the tests of backups.
+prefix=/var/cache/orch-tests/rclone
+if [ ! -x "$prefix/bin/rclone" ] && command -v micromamba >/dev/null; then
+  micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge 'rclone>=1.68'
+fi
+
 # Unpacked, because installing the package would start a service.
 prefix=/var/cache/orch-tests/node-exporter
 if [ ! -d "$prefix/usr" ]; then

@@ -14,6 +14,8 @@ from typing import Protocol
 import grpc
 
 from orch_agent.assignments import AssignedObjects
+from orch_agent.backups.restoring import restore_volume
+from orch_agent.backups.service import BackupCalls
 from orch_agent.containers.file_calls import FileCalls
 from orch_agent.containers.service import ContainerCalls
 from orch_agent.daemon.options import DaemonOptions
@@ -72,6 +74,8 @@ from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
 from orch_agent.volumes.mount_points import MountPoints
+from orch_agent.volumes.snapshots.freezing import TaskFreezer
+from orch_agent.volumes.snapshots.rsync import RsyncSnapshotter
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_agent.worker.disk_limits import enforce_disk_limits
@@ -323,6 +327,8 @@ class Agent:
     def _create_relay(self, context: TaskContext) -> RelayServer:
         controllers = self._worker.controllers
         file_calls = FileCalls(self._worker, context, self._record_file_event)
+        freezer = TaskFreezer(self._runtime_link.path, self._worker, context.freezes, self._in_use.mounts)
+        snapshotter = RsyncSnapshotter(self._volumes, freezer)
         return RelayServer(
             node_id=self._membership.node_id,
             logs=LogStreams(self._node, context.storage, controllers),
@@ -336,7 +342,8 @@ class Agent:
                 files=file_calls,
             ),
             builds=self._builds,
-            volumes=VolumeTransfers(self._volumes, self._in_use.mounting_tasks),
+            volumes=VolumeTransfers(self._volumes, self._in_use.mounting_tasks, restore_volume),
+            backups=BackupCalls(snapshotter, self._images, self._image_workers, self._uploads),
             containers=ContainerCalls(self._runtime_link.path, controllers, file_calls, self._record_event),
         )
 

@@ -7,25 +7,10 @@ import ssl
 import sys
 from collections.abc import Collection
 from pathlib import Path
-from typing import Final
 
+from orch_agent.host_files import NETWORK_CLIENT_FILES
 from orch_images.errors import ImageError
 from orch_kernel import KernelError, private_root
-
-#: git, ssh and the libraries that they and the interpreter load.
-_PROGRAMS: Final = (
-    "/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/alternatives", "/etc/ld.so.cache", "/etc/passwd", "/etc/group",
-    "/dev/null", "/dev/urandom",
-)  # fmt: skip
-_NAME_RESOLUTION: Final = (
-    "/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf", "/etc/host.conf", "/etc/gai.conf", "/etc/services",
-)  # fmt: skip
-#: Where distributions keep trusted roots and TLS settings. The directories above them also hold private keys.
-_TLS: Final = (
-    "/etc/ssl/certs", "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/openssl.cnf", "/etc/pki/ca-trust",
-    "/etc/pki/tls/certs", "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/ca-certificates",
-    "/etc/crypto-policies", "/var/lib/ca-certificates",
-)  # fmt: skip
 
 
 def enter(daemon_dirs: Collection[str], images: Path, *scratch: Path) -> None:
@@ -40,7 +25,7 @@ def enter(daemon_dirs: Collection[str], images: Path, *scratch: Path) -> None:
         return
     trust = ssl.get_default_verify_paths()
     interpreter = (*sys.path, f"{sys.base_prefix}/lib")
-    readable = (*_PROGRAMS, *_NAME_RESOLUTION, *_TLS, *interpreter, trust.cafile, trust.capath)
+    readable = ("/usr", *NETWORK_CLIENT_FILES, *interpreter, trust.cafile, trust.capath)
     try:
         images.mkdir(mode=0o700, parents=True, exist_ok=True)
         private_root.enter(

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import grpc
 
+from orch_agent.backups.service import BackupCalls
 from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream, Stream
 from orch_agent.client_threads import run_for_client
 from orch_agent.containers.service import KINDS, ContainerCalls
@@ -45,6 +46,7 @@ class RelayServer:
         images: ImageStreams,
         builds: BuildServer,
         volumes: VolumeTransfers,
+        backups: BackupCalls,
         containers: ContainerCalls,
     ) -> None:
         self._node_id = node_id
@@ -52,6 +54,7 @@ class RelayServer:
         self._images = images
         self._builds = builds
         self._volumes = volumes
+        self._backups = backups
         self._containers = containers
         self._image_slots = FairSlots(defaults.IMAGE_JOBS)
 
@@ -119,6 +122,8 @@ class RelayServer:
                 await self._builds.serve(client, scope, for_admin=not call.client)
             case "volume_read" | "volume_write":
                 await self._volumes.serve(call, client)
+            case "backup":
+                await self._backups.serve(call.backup, client)
             case kind if kind in KINDS:
                 await self._containers.serve(call, client)
             case kind:

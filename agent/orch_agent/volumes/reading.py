@@ -87,6 +87,24 @@ def _opened(file: TreeFile) -> Iterator[_Found]:
         os.close(descriptor)
 
 
+def remove_privileged(directory: str) -> tuple[int, int]:
+    """Removes the device nodes and attributes that an import would not create, from a directory that no task uses.
+
+    Returns:
+        The size of its files in bytes, and the number of device nodes.
+    """
+    size_bytes = devices = 0
+    for found in _opened_files(directory):
+        size_bytes += found.entry.size
+        if is_device(found.entry):
+            os.unlink(found.file.leaf, dir_fd=found.file.parent)
+            devices += 1
+        for name in found.entry.xattrs:
+            if not keeps_xattr(name, exact=False):
+                os.removexattr(found.descriptor, name)
+    return size_bytes, devices
+
+
 def _xattrs(descriptor: int) -> dict[str, bytes]:
     found = {}
     try:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
-
-import grpc
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
@@ -18,15 +16,18 @@ from orch_agent.errors import RelayFailed
 from orch_agent.helper_process import HelperProcess, start_helper
 from orch_agent.volumes import archive_helper
 from orch_agent.volumes.archive_helper import Pack, Proceed, Progress, Report, Unpack
-from orch_agent.volumes.store import StagedData, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
-from orch_agent.volumes.unpacking import NoSpace, require_space
+from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
+from orch_agent.volumes.store import StagedData, Volume, VolumeError, VolumeInUse, VolumeStore
+from orch_agent.volumes.unpacking import require_space
 from orch_images.tar.writer import END_OF_ARCHIVE
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
+from orch_proto.backups_pb2 import BackupSource
 from orch_support.cancellation import TaskGroup
 from orch_support.fair_share import FairSlots
 
 _EXIT_TIMEOUT_S: Final = 60.0
+_BackupReader = Callable[[BackupSource, Path, calls.ImageTransfer], Coroutine[None, None, calls.VolumeReport]]
 
 
 def _start(work: type[Pack | Unpack], directory: Path, *, exact: bool) -> AbstractAsyncContextManager[HelperProcess]:
@@ -59,36 +60,6 @@ async def _tasks() -> AsyncIterator[TaskGroup]:
         raise errors.exceptions[0] from None
 
 
-class _Inputs:
-    """The caller's frames. One task reads them until the end, because cancelling a read would drop the node's reply."""
-
-    def __init__(self, client: ClientStream) -> None:
-        self._frames: asyncio.Queue[calls.RelayInput] = asyncio.Queue(1)
-        self._is_wanted = True
-        self.listening = asyncio.create_task(self._listen(client), name="volume-caller")
-
-    async def _listen(self, client: ClientStream) -> None:
-        with suppress(grpc.aio.AioRpcError):
-            while (frame := await client.next_input()) is not None:
-                if self._is_wanted:
-                    await self._frames.put(frame)
-        if self._is_wanted:
-            await self._frames.put(calls.RelayInput(cancel=True))
-
-    async def next(self, *kinds: str) -> calls.RelayInput:
-        """Returns the next frame, or raises RelayFailed if it is not of one of the kinds."""
-        frame = await self._frames.get()
-        if frame.WhichOneof("input") not in kinds:
-            raise RelayFailed("CANCELLED", "the transfer was interrupted")
-        return frame
-
-    def discard(self) -> None:
-        """Drops all further frames."""
-        self._is_wanted = False
-        with suppress(asyncio.QueueEmpty):
-            self._frames.get_nowait()
-
-
 @dataclass(slots=True)
 class _Write:
     """A `VolumeWriteCall` that is being served."""
@@ -104,11 +75,13 @@ class VolumeTransfers:
     Args:
         volumes: the node's volumes.
         users: returns the tasks that mount a volume.
+        read_backup: fills a directory from a backup.
     """
 
-    def __init__(self, volumes: VolumeStore, users: Callable[[str], Sequence[str]]) -> None:
+    def __init__(self, volumes: VolumeStore, users: Callable[[str], Sequence[str]], read_backup: _BackupReader) -> None:
         self._volumes = volumes
         self._users = users
+        self._read_backup = read_backup
         self._slots = FairSlots(defaults.VOLUME_TRANSFERS)
         #: The writes that may still be committed, by their staging directories.
         self._writes: dict[Path, _Write] = {}
@@ -118,27 +91,14 @@ class VolumeTransfers:
         """Serves a call, and sends its result or error. After an error, no volume has changed."""
         advice = "try again when one has ended, or ask an admin, who can move more volumes together"
         refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers", advice)
-        inputs = _Inputs(client)
-        last = calls.RelayOutput(result=calls.RelayResult())
-        try:
-            try:
-                with self._slots.hold(call.client, refusal):
-                    if call.HasField("volume_read"):
-                        await self._read(call.volume_read, client, inputs)
-                    else:
-                        await self._write(call.volume_write, client, inputs, call.client)
-            except (RelayFailed, VolumeError) as error:
-                failure = calls.CallError(code=_code(error), message=error.reason, advice=error.advice)
-                last = calls.RelayOutput(error=failure)
-            except OSError as error:
-                last = calls.RelayOutput(error=calls.CallError(code=_code(error), message=str(error)))
-            inputs.discard()
-            await client.send(last)
-            await client.finish(inputs.listening)
-        finally:
-            inputs.listening.cancel()
+        async with answering(client, calls.RelayResult()) as inputs:
+            with self._slots.hold(call.client, refusal):
+                if call.HasField("volume_read"):
+                    await self._read(call.volume_read, client, inputs)
+                else:
+                    await self._write(call.volume_write, client, inputs, call.client)
 
-    async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: _Inputs) -> None:
+    async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: CallerFrames) -> None:
         volume = await asyncio.to_thread(self._volumes.inspect, call.name)
         identity = await asyncio.to_thread(_identity, volume)
 
@@ -178,17 +138,20 @@ class VolumeTransfers:
                 await require_intact()
                 await client.send(calls.RelayOutput(volume=report))
 
-    async def _write(self, call: calls.VolumeWriteCall, client: ClientStream, inputs: _Inputs, share: str) -> None:
+    async def _write(self, call: calls.VolumeWriteCall, client: ClientStream, inputs: CallerFrames, share: str) -> None:
         is_empty = await asyncio.to_thread(self._volumes.is_empty, call.name)
         staged = await asyncio.to_thread(self._volumes.stage, call.name)
         write = _Write(StagedData(call.name, staged, call.labels, call.replace, call.keep_as), call.group_id)
         self._writes[staged] = write
         try:
             await asyncio.to_thread(require_space, staged, call.needed_bytes)
-            async with _start(Unpack, staged, exact=call.exact) as helper, _tasks() as group:
-                await client.send(calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty)))
-                group.create_task(_feed(inputs, helper.input), name="volume-unpack")
-                await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))
+            await client.send(calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty)))
+            if call.HasField("backup"):
+                await self._restore(call, staged, client, inputs)
+            else:
+                async with _start(Unpack, staged, exact=call.exact) as helper, _tasks() as group:
+                    group.create_task(_feed(inputs, helper.input), name="volume-unpack")
+                    await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))
             if not write.is_committed:
                 await self._commit(write, call.group_size)
         finally:
@@ -219,8 +182,18 @@ class VolumeTransfers:
         for write in group.values():
             write.is_committed = True
 
+    async def _restore(
+        self, call: calls.VolumeWriteCall, staged: Path, client: ClientStream, inputs: CallerFrames
+    ) -> None:
+        """Fills the staging directory from a backup, and returns when the caller proceeds."""
+        await inputs.next("end_of_data")
+        progress = calls.ImageTransfer(phase=calls.ImageTransfer.PHASE_RESTORING, total_bytes=call.needed_bytes)
+        report = await run_with_progress(self._read_backup(call.backup, staged, progress), progress, client, inputs)
+        await client.send(calls.RelayOutput(volume=report))
+        await inputs.next("proceed")
 
-async def _feed(inputs: _Inputs, pipe: asyncio.StreamWriter) -> None:
+
+async def _feed(inputs: CallerFrames, pipe: asyncio.StreamWriter) -> None:
     """Passes the archive to the helper, and returns when the caller proceeds."""
     with suppress(BrokenPipeError, ConnectionResetError):  # the helper reports why
         while True:
@@ -239,14 +212,6 @@ async def _outcome(report: Awaitable[calls.VolumeReport]) -> calls.VolumeReport 
         return await report
     except RelayFailed as error:
         return error
-
-
-def _code(error: Exception) -> str:
-    if isinstance(error, RelayFailed):
-        return error.code
-    if isinstance(error, NoSpace):
-        return "RESOURCE_EXHAUSTED"
-    return "NOT_FOUND" if isinstance(error, VolumeNotFound) else "FAILED_PRECONDITION"
 
 
 def _identity(volume: Volume) -> int:

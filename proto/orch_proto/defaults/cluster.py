@@ -190,6 +190,19 @@ JOIN_PORT_OFFSET: Final = _group.add(
 NODE_METRICS_PORT: Final = _group.add("metrics of a node", 9323, "port", "default", "Docker's engine port")
 MANAGER_METRICS_PORT: Final = _group.add("metrics of a manager", 9324, "port", "default", "next to the node's port")
 
+BACKUP_TARGET_ANSWER_MS: Final = _group.add(
+    "first answer of a backup target", 20_000, "ms", "limit", "restic itself would try for up to 15 minutes"
+)
+BACKUP_TARGET_STALL_MS: Final = _group.add(
+    "restic without progress", 600_000, "ms", "limit", "a later restic repeats a stuck request after five minutes"
+)
+BACKUP_LOCK_WAIT_MS: Final = _group.add(
+    "wait before another node's lock on a repository is removed",
+    60_000,
+    "ms",
+    "default",
+    "a node that is cut off has ended its restic by then",
+)
 BACKUP_BYTES: Final = _group.add("largest backup", 2 * 1024 * MIB, "bytes", "limit", "the state is held in memory")
 
 _group = SettingGroup("Consensus")

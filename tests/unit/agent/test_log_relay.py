@@ -41,7 +41,9 @@ def serve_logs(
             storage=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
             controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},
         )
-        relay = RelayServer(node_id="n", logs=logs, images=nothing, builds=nothing, volumes=nothing, containers=nothing)
+        relay = RelayServer(
+            node_id="n", logs=logs, images=nothing, builds=nothing, volumes=nothing, backups=nothing, containers=nothing
+        )
         server = grpc.aio.server()
         add_RelayServicer_to_server(Manager(), server)
         server.add_insecure_port(f"unix:{directory}/manager")

@@ -1,0 +1,268 @@
+"""Runs one command of restic, 0.14 or later, and ends it if it gets nowhere."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+
+from orch_agent.backups import failures, launcher
+from orch_agent.backups.failures import ResticFailed
+from orch_agent.errors import RelayFailed
+from orch_kernel.descriptors import memfd_create
+from orch_kernel.interpreter import python_module
+from orch_model.backups.targets import is_directory
+from orch_proto import defaults
+from orch_proto.backups_pb2 import BackupTarget, Repository
+from orch_runtime.capabilities import capability_mask
+from orch_support.helper_protocol import encode
+from orch_support.waiting import run_unless
+
+#: Where restic sees a volume. It is saved by this name, because "." would lose the owner of the top directory.
+VOLUME_PATH: Final = "/data"
+#: It is read-only but for `VOLUME_PATH` below it, so nothing else in a backup can be restored.
+RESTORE_ROOT: Final = "/restore"
+#: What root is called for restic, which tells orch's locks from those of a person.
+USER: Final = "orch-backup"
+_TARGET_PATH: Final = "/target"
+_CA_PATH: Final = "/etc/backup/ca.pem"
+_SSH_CONFIG: Final = b"""\
+IdentityFile /etc/ssh/key
+IdentitiesOnly yes
+StrictHostKeyChecking yes
+BatchMode yes
+ConnectTimeout 15
+ServerAliveInterval 15
+LogLevel ERROR
+"""
+_RESTORE_CAPABILITIES: Final = ("CAP_CHOWN", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP", "CAP_MKNOD")
+_ERROR_LINES: Final = 50
+_LINE_BYTES_MAX: Final = 2000
+#: How long an interrupted restic gets to remove its lock.
+_EXIT_TIMEOUT_S: Final = 3.0
+#: Reading less than this is no sign of progress, because an idle restic reads a little too.
+_PROGRESS_BYTES: Final = 64 * 1024
+#: restic would repeat such a request for up to 15 minutes.
+_LASTING: Final = (failures.FULL, failures.DENIED, failures.UNTRUSTED)
+_RETRIES_MAX: Final = 5
+OutputReader = Callable[[asyncio.StreamReader], Awaitable[None]]
+
+
+async def discard_output(output: asyncio.StreamReader) -> None:
+    """The `OutputReader` of a command whose output does not matter."""
+    while await output.read(defaults.RELAY_CHUNK_BYTES):
+        pass
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A command of restic, and what it may reach."""
+
+    arguments: Sequence[str]
+    #: Whether it changes the repository. Otherwise it takes no lock.
+    writes: bool = False
+    #: The directory that it reads as `VOLUME_PATH`.
+    source: Path | None = None
+    #: The directory that it restores `VOLUME_PATH` to.
+    destination: Path | None = None
+    #: A complete file. The end of a pipe would look the same after orchd's death as after the last byte.
+    input: IO[bytes] | None = None
+    read_output: OutputReader = discard_output
+    #: Called at intervals with the number of bytes that restic has read and written. An exception ends restic.
+    on_io: Callable[[int, int], None] | None = None
+    #: How long it may make no progress.
+    patience_ms: int = defaults.BACKUP_TARGET_STALL_MS
+
+
+class _JsonError(msgspec.Struct):
+    """With --json, later versions wrap their errors in this."""
+
+    message: str
+
+
+@contextmanager
+def memory_file() -> Iterator[IO[bytes]]:
+    """Yields an empty file that is on no disk."""
+    with os.fdopen(memfd_create("backup"), "w+b") as file:
+        yield file
+
+
+async def run(target: BackupTarget, repository: Repository, command: Command) -> list[str]:
+    """Runs a command, and returns the last lines of its warnings.
+
+    Raises:
+        RelayFailed: it has failed, or restic is not installed.
+    """
+    errors: deque[str] = deque(maxlen=_ERROR_LINES)
+    async with _started(_launch(target, repository, command), command.input) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        readers = [
+            asyncio.ensure_future(command.read_output(process.stdout)),
+            asyncio.create_task(_read_errors(process.stderr, errors), name="restic-errors"),
+        ]
+        try:
+            await _watch(process, command, readers)
+        finally:
+            for reader in readers:
+                reader.cancel()
+            await asyncio.gather(*readers, return_exceptions=True)
+        status = await process.wait()
+    if status == -signal.SIGKILL:
+        raise RelayFailed("FAILED_PRECONDITION", "restic was killed", "check the node's free memory, and try again")
+    if status:
+        raise failures.explain(errors or [f"it exited with status {status}"])
+    return [line for line in errors if not failures.is_retry(line)]
+
+
+async def _watch(process: asyncio.subprocess.Process, command: Command, readers: list[asyncio.Task[None]]) -> None:
+    """Returns when the readers have ended. Raises their errors, and `ResticFailed` if restic is stuck."""
+    interval_s = defaults.TRANSFER_PROGRESS_MS / 1000
+    progressed_at_s = time.monotonic()
+    progressed_bytes = 0
+    while True:
+        done, pending = await asyncio.wait(readers, timeout=interval_s, return_when=asyncio.FIRST_EXCEPTION)
+        for reader in done:
+            reader.result()
+        if not pending:
+            return
+        counts = _io_bytes(process.pid)
+        if counts is None:
+            continue
+        read_bytes, written_bytes = counts
+        if command.on_io is not None:
+            command.on_io(read_bytes, written_bytes)
+        if read_bytes > progressed_bytes + _PROGRESS_BYTES:
+            progressed_at_s = time.monotonic()
+            progressed_bytes = read_bytes
+        elif time.monotonic() > progressed_at_s + command.patience_ms / 1000:
+            raise ResticFailed(failures.UNREACHABLE, f"no answer for {command.patience_ms // 1000} s")
+
+
+def _io_bytes(pid: int) -> tuple[int, int] | None:
+    """Returns what a running process has read and written. restic 0.14 reports no progress for most commands."""
+    try:
+        fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text(encoding="ascii").splitlines())
+    except OSError:
+        return None
+    return int(fields["rchar"]), int(fields["wchar"])
+
+
+async def lines_of(output: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """Yields the lines of an output. The start of one that exceeds the reader's limit is dropped."""
+    while not output.at_eof():
+        with suppress(ValueError):
+            yield await output.readline()
+
+
+async def _read_errors(output: asyncio.StreamReader, errors: deque[str]) -> None:
+    """Collects error output. Raises `ResticFailed` once more retries are of no use."""
+    async for raw in lines_of(output):
+        line = raw[:_LINE_BYTES_MAX].decode(errors="replace").strip()
+        with suppress(msgspec.DecodeError):
+            line = msgspec.json.decode(line, type=_JsonError).message.partition("\n")[0]
+        if not line:
+            continue
+        errors.append(line)
+        if failures.is_retry(line):
+            failure = failures.explain([line])
+            request = line.partition(")")[0]
+            retries = sum(earlier.startswith(request) for earlier in errors)
+            if failure.fault in _LASTING or retries >= _RETRIES_MAX:
+                raise failure
+
+
+@asynccontextmanager
+async def _started(launch: launcher.Launch, stdin: IO[bytes] | None) -> AsyncIterator[asyncio.subprocess.Process]:
+    if stdin is not None:
+        stdin.flush()
+        os.lseek(stdin.fileno(), 0, os.SEEK_SET)
+    with memory_file() as file:
+        os.pwrite(file.fileno(), encode(launch), 0)
+        process = await asyncio.create_subprocess_exec(
+            *python_module(launcher.__name__, str(file.fileno())),
+            stdin=stdin or asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            limit=defaults.RELAY_CHUNK_BYTES,
+            pass_fds=(file.fileno(),),
+            start_new_session=True,
+        )
+    try:
+        yield process
+    finally:
+        try:
+            if process.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.kill(process.pid, signal.SIGINT)
+                await run_unless(_drain(process), asyncio.sleep(_EXIT_TIMEOUT_S))
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)  # with its ssh
+        await run_unless(_drain(process), asyncio.sleep(_EXIT_TIMEOUT_S))
+
+
+async def _drain(process: asyncio.subprocess.Process) -> None:
+    await asyncio.gather(*(discard_output(pipe) for pipe in (process.stdout, process.stderr) if pipe is not None))
+    await process.wait()
+
+
+def _program(name: str, package: str) -> str:
+    path = shutil.which(name)
+    if path is None:
+        raise RelayFailed("FAILED_PRECONDITION", f"{name} is not installed", f"run there: apt-get install {package}")
+    return os.path.realpath(path)
+
+
+def _launch(target: BackupTarget, repository: Repository, command: Command) -> launcher.Launch:
+    arguments = [_program("restic", "restic"), *command.arguments]
+    if not command.writes:
+        arguments.append("--no-lock")
+    files = {"/etc/passwd": f"{USER}:x:0:0::/nonexistent:/bin/false\n".encode()}
+    if target.ca_pem:
+        files[_CA_PATH] = target.ca_pem
+        arguments.append(f"--cacert={_CA_PATH}")
+    if target.ssh_key:
+        _program("ssh", "openssh-client")
+        files["/etc/ssh/ssh_config"] = _SSH_CONFIG
+        files["/etc/ssh/key"] = target.ssh_key.strip() + b"\n"
+        files["/etc/ssh/ssh_known_hosts"] = target.known_hosts.encode()
+
+    location = target.url.rstrip("/")
+    directories = {}
+    writable = []
+    capabilities = ["CAP_DAC_OVERRIDE"]
+    if is_directory(target):
+        # All of the target, so that a link in it is resolved in restic's root and not in the node's.
+        location = _TARGET_PATH
+        directories[_TARGET_PATH] = target.url
+        if command.writes:
+            writable.append(_TARGET_PATH)
+    if command.source is not None:
+        directories[VOLUME_PATH] = str(command.source)
+    if command.destination is not None:
+        directories[RESTORE_ROOT + VOLUME_PATH] = str(command.destination)
+        writable.append(RESTORE_ROOT + VOLUME_PATH)
+        capabilities += _RESTORE_CAPABILITIES
+    environment = {
+        **target.environment,
+        "PATH": "/usr/bin:/bin",
+        "TZ": "UTC",
+        "RESTIC_REPOSITORY": f"{location}/{repository.name}",
+        "RESTIC_PASSWORD": repository.password,
+        "RESTIC_CACHE_DIR": f"{launcher.TEMPORARY}/cache",
+        "RESTIC_PROGRESS_FPS": str(1000 / defaults.TRANSFER_PROGRESS_MS),
+    }
+    return launcher.Launch(
+        os.getpid(), arguments, environment, capability_mask(capabilities), files, directories, writable
+    )

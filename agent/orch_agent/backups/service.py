@@ -1,0 +1,168 @@
+"""Serves `BackupCall`. backups.proto describes its steps."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import IO
+
+from orch_agent.backups.repository import ResticRepository
+from orch_agent.backups.restic import memory_file
+from orch_agent.backups.state import append_to_state
+from orch_agent.client_stream import ClientStream
+from orch_agent.client_threads import run_for_client
+from orch_agent.errors import RelayFailed
+from orch_agent.image_jobs import messages as jobs
+from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive
+from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
+from orch_agent.volumes.snapshots.interface import Snapshotter
+from orch_agent.volumes.unpacking import require_space
+from orch_images.store import ImageStore
+from orch_model.backups.repositories import volume_of
+from orch_proto.backups_pb2 import BackupCall, SavedBackup
+from orch_proto.node_pb2 import ImageTransfer, RelayOutput, RelayResult
+
+
+class _Step:
+    """A call that is being served."""
+
+    def __init__(self, call: BackupCall) -> None:
+        if not call.repositories:
+            raise RelayFailed("INVALID_ARGUMENT", "the call names no repository")
+        self.call = call
+        self.started_s = time.monotonic()
+        self.progress = ImageTransfer(volume=volume_of(call.repositories[0].name))
+        self.repositories = [ResticRepository(call.target, each, self.progress) for each in call.repositories]
+        self.repository = self.repositories[0]
+
+    def begin_saving(self, size_bytes: int, volume: str = "") -> SavedBackup:
+        """Resets the progress, and returns the description of the new backup."""
+        self.progress.CopyFrom(ImageTransfer(phase=ImageTransfer.PHASE_SAVING, total_bytes=size_bytes, volume=volume))
+        description = SavedBackup()
+        description.CopyFrom(self.call.description)
+        description.size_bytes = size_bytes
+        return description
+
+
+class BackupCalls:
+    """The node's end of `BackupCall`.
+
+    Args:
+        snapshotter: takes snapshots of the node's volumes.
+        images: the node's image store.
+        workers: write and load the archives of images.
+        scratch: the directory for those archives.
+    """
+
+    def __init__(self, snapshotter: Snapshotter, images: ImageStore, workers: ImageWorkers, scratch: Path) -> None:
+        self._snapshotter = snapshotter
+        self._images = images
+        self._workers = workers
+        self._scratch = scratch
+
+    async def serve(self, call: BackupCall, client: ClientStream) -> None:
+        """Runs a step until it ends or the leader hangs up, and sends its result or error."""
+        result = RelayResult()
+        async with answering(client, result) as frames:
+            step = _Step(call)
+            with memory_file() as state:  # it has the CA's key
+                if call.step == BackupCall.STEP_SAVE_STATE:
+                    await _receive_state(client, frames, state)
+                result.backups.extend(await run_with_progress(self._run(step, state), step.progress, client, frames))
+            for warning in step.repository.warnings:
+                await client.send(RelayOutput(warning=warning))
+
+    async def _run(self, step: _Step, state: IO[bytes]) -> list[SavedBackup]:
+        call = step.call
+        creates = call.step in (BackupCall.STEP_CREATE, BackupCall.STEP_SAVE_VOLUMES, BackupCall.STEP_SAVE_IMAGE)
+        # This comes first, so that no task is frozen for a target that does not answer.
+        for repository in step.repositories:
+            await repository.open(create=creates)
+        match call.step:
+            case BackupCall.STEP_CREATE | BackupCall.STEP_LIST:
+                return await step.repository.backups()
+            case BackupCall.STEP_SAVE_VOLUMES:
+                return await self._save_volumes(step)
+            case BackupCall.STEP_SAVE_STATE:
+                return [await step.repository.save_file(state, step.begin_saving(state.tell()))]
+            case BackupCall.STEP_SAVE_IMAGE:
+                return [await self._save_image(step)]
+            case BackupCall.STEP_FORGET:
+                return await _forget(call, step.repository)
+            case BackupCall.STEP_LOAD_IMAGE:
+                await self._load_image(step)
+            case BackupCall.STEP_CHECK:
+                step.progress.phase = ImageTransfer.PHASE_VERIFYING
+                await step.repository.check()
+            case _:
+                raise RelayFailed("UNIMPLEMENTED", "this node does not support the step", "upgrade it")
+        return []
+
+    async def _save_volumes(self, step: _Step) -> list[SavedBackup]:
+        async def follow(transfer: ImageTransfer) -> None:
+            step.progress.CopyFrom(transfer)
+
+        volumes = [volume_of(repository.name) for repository in step.repositories]
+        saved = []
+        async with self._snapshotter.take(volumes, max_pause_ms=step.call.max_pause_ms, on_progress=follow) as snapshot:
+            for volume, repository in zip(volumes, step.repositories, strict=True):
+                description = step.begin_saving(snapshot.sizes[volume], volume)
+                description.time_unix_ms += int((snapshot.taken_at_monotonic_s - step.started_s) * 1000)
+                description.pause_ms = snapshot.pause_ms
+                description.group[:] = volumes
+                saved.append(await repository.save_directory(snapshot.directories[volume], description))
+        return saved
+
+    async def _save_image(self, step: _Step) -> SavedBackup:
+        image_id = _only(step.call.description.image_ids)
+        image = await run_for_client("backups", partial(self._images.resolve, image_id))
+        with self._archive() as archive:
+            require_space(archive.fileno(), image.size_bytes)
+            await self._run_job(jobs.Save([image_id], leave_out=[], with_origins=True), archive)
+            return await step.repository.save_file(archive, step.begin_saving(archive.seek(0, os.SEEK_END)))
+
+    async def _load_image(self, step: _Step) -> None:
+        description = step.call.description
+        step.progress.phase = ImageTransfer.PHASE_RESTORING
+        step.progress.total_bytes = description.size_bytes
+        with self._archive() as archive:
+            await step.repository.read_file(_only(step.call.backup_ids), partial(append_to_archive, archive))
+            await self._run_job(jobs.Accept(_only(description.image_ids), reference="", tagged_at_unix_ms=0), archive)
+
+    def _archive(self) -> IO[bytes]:
+        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return tempfile.NamedTemporaryFile(dir=self._scratch, prefix="backup-")
+
+    async def _run_job(self, work: jobs.Work, archive: IO[bytes]) -> None:
+        async with self._workers.worker() as worker:
+            async for _ in worker.run(jobs.ImageJob(str(self._images.root), work, archive.name)):
+                pass
+
+
+async def _receive_state(client: ClientStream, frames: CallerFrames, file: IO[bytes]) -> None:
+    await client.send(RelayOutput(ready=True))
+    while True:
+        frame = await frames.next("data", "end_of_data")
+        if frame.end_of_data:
+            return
+        append_to_state(file, frame.data)
+
+
+async def _forget(call: BackupCall, repository: ResticRepository) -> list[SavedBackup]:
+    if call.backup_ids:
+        await repository.forget(call.backup_ids)
+    elif call.HasField("keep"):
+        await repository.keep_only(call.keep)
+    if call.prune:
+        await repository.prune()
+    return await repository.backups()
+
+
+def _only(ids: Sequence[str]) -> str:
+    if len(ids) != 1:
+        raise RelayFailed("INVALID_ARGUMENT", "the call must name exactly one image")
+    return ids[0]

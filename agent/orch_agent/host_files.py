@@ -1,0 +1,19 @@
+"""The files of the host that a confined process needs to reach a server."""
+
+from typing import Final
+
+#: Programs such as ssh, and the libraries that they load. /usr/local is left out, because it may hold a node's state.
+_PROGRAMS: Final = (
+    "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/share", "/bin", "/sbin", "/lib", "/lib64", "/etc/alternatives",
+    "/etc/ld.so.cache", "/etc/passwd", "/etc/group", "/dev/null", "/dev/urandom",
+)  # fmt: skip
+_NAME_RESOLUTION: Final = (
+    "/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf", "/etc/host.conf", "/etc/gai.conf", "/etc/services",
+)  # fmt: skip
+#: Where distributions keep trusted roots and TLS settings. The directories above them also hold private keys.
+_TLS: Final = (
+    "/etc/ssl/certs", "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/openssl.cnf", "/etc/pki/ca-trust",
+    "/etc/pki/tls/certs", "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/ca-certificates",
+    "/etc/crypto-policies", "/var/lib/ca-certificates",
+)  # fmt: skip
+NETWORK_CLIENT_FILES: Final = (*_PROGRAMS, *_NAME_RESOLUTION, *_TLS)

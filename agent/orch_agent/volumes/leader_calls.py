@@ -1,0 +1,101 @@
+"""What the leader's long calls, volume transfers and backups, have in common: their input, progress and last output."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import Any, TypeVar
+
+import grpc
+
+from orch_agent.client_stream import ClientStream
+from orch_agent.errors import RelayFailed
+from orch_agent.volumes.store import VolumeError, VolumeNotFound
+from orch_agent.volumes.unpacking import NoSpace
+from orch_images.errors import ImageError
+from orch_proto import defaults
+from orch_proto import node_pb2 as calls
+
+_T = TypeVar("_T")
+
+
+class CallerFrames:
+    """The caller's frames. One task reads them until the end, because cancelling a read would drop the node's reply."""
+
+    def __init__(self, client: ClientStream) -> None:
+        self._frames: asyncio.Queue[calls.RelayInput] = asyncio.Queue(1)
+        self._is_wanted = True
+        self.listening = asyncio.create_task(self._listen(client), name="volume-caller")
+
+    async def _listen(self, client: ClientStream) -> None:
+        with suppress(grpc.aio.AioRpcError):
+            while (frame := await client.next_input()) is not None:
+                if self._is_wanted:
+                    await self._frames.put(frame)
+        if self._is_wanted:
+            await self._frames.put(calls.RelayInput(cancel=True))
+
+    async def next(self, *kinds: str) -> calls.RelayInput:
+        """Returns the next frame, or raises RelayFailed if it is not of one of the kinds."""
+        frame = await self._frames.get()
+        if frame.WhichOneof("input") not in kinds:
+            raise RelayFailed("CANCELLED", "the transfer was interrupted")
+        return frame
+
+    def discard(self) -> None:
+        """Drops all further frames."""
+        self._is_wanted = False
+        with suppress(asyncio.QueueEmpty):
+            self._frames.get_nowait()
+
+
+@asynccontextmanager
+async def answering(client: ClientStream, result: calls.RelayResult) -> AsyncIterator[CallerFrames]:
+    """Yields the caller's frames, and ends the call with `result` or with the block's error."""
+    frames = CallerFrames(client)
+    try:
+        try:
+            yield frames
+            last = calls.RelayOutput(result=result)
+        except (RelayFailed, VolumeError, ImageError) as error:
+            failure = calls.CallError(code=_code(error), message=error.reason, advice=error.advice)
+            last = calls.RelayOutput(error=failure)
+        except OSError as error:
+            last = calls.RelayOutput(error=calls.CallError(code=_code(error), message=str(error)))
+        frames.discard()
+        await client.send(last)
+        await client.finish(frames.listening)
+    finally:
+        frames.listening.cancel()
+
+
+async def run_with_progress(
+    work: Coroutine[Any, Any, _T], progress: calls.ImageTransfer, client: ClientStream, frames: CallerFrames
+) -> _T:
+    """Returns the result of `work`, and meanwhile sends the `progress` that it updates.
+
+    Raises:
+        RelayFailed: the caller has hung up, and the work has been cancelled.
+    """
+    working = asyncio.create_task(work, name="leader-call")
+    interval_s = defaults.TRANSFER_PROGRESS_MS / 1000
+    try:
+        while True:
+            await asyncio.wait({working, frames.listening}, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED)
+            if working.done():
+                return working.result()
+            if frames.listening.done():
+                raise RelayFailed("CANCELLED", "the transfer was interrupted")
+            await client.send(calls.RelayOutput(image_transfer=progress))
+    finally:
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+
+
+def _code(error: Exception) -> str:
+    if isinstance(error, RelayFailed):
+        return error.code
+    if isinstance(error, NoSpace):
+        return "RESOURCE_EXHAUSTED"
+    return "NOT_FOUND" if isinstance(error, VolumeNotFound) else "FAILED_PRECONDITION"
