@@ -11,7 +11,8 @@ from orch_proto.specs_pb2 import VolumeSpec
 def read_backup(volume: MappingView, spec: VolumeSpec) -> None:
     """Adds the policy to a spec that has Compose's own attributes. The label applies if the key is missing."""
     extension = volume.view("x-orch")
-    label = spec.annotations.labels.pop(BACKUP_LABEL, None)
+    label = spec.annotations.labels.get(BACKUP_LABEL)  # `pop` returns "" for a missing key
+    spec.annotations.labels.pop(BACKUP_LABEL, None)
     policy = BACKUP.read(extension, "backup")
     if isinstance(policy, BackupPolicy):
         if policy.cron != "off":
