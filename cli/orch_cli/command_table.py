@@ -62,6 +62,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand(
                 "stack.manage:RM", "Remove stacks (alias: down)", aliases=("remove", "down"), shortcuts=("down",)
             ),
+            "stop": Subcommand("stack.manage:STOP", "Stop a stack or some of its services for maintenance"),
+            "start": Subcommand("stack.manage:START", "Start what `orch stack stop` has stopped"),
             "config": Subcommand("stack.config:CONFIG", "Print the merged stack file, or Kubernetes manifests"),
             "inspect": Subcommand("inspect:STACK", "Show details of stacks"),
             "history": Subcommand("stack.releases:HISTORY", "List the versions of a stack and their outcomes"),

@@ -42,6 +42,20 @@ class Deployment:
     is_atomic: bool = False
 
 
+@dataclass(frozen=True)
+class StackHold:
+    """A stop or start that the cluster has stored. The tasks may not have followed yet."""
+
+    #: The stack's name.
+    name: str
+    #: The stack's ID.
+    id: str
+    #: The full names of the services, including the other members of their pods.
+    services: tuple[str, ...]
+    #: When it was requested, in milliseconds since the Unix epoch.
+    started_at_unix_ms: int
+
+
 class ServiceVersion(enum.Enum):
     """Which version of a service runs after a deploy that was meant to change it."""
 

@@ -27,6 +27,7 @@ from orch._convergence.wait import (
 from orch._deployments import (
     Deployment,
     ServiceVersion,
+    StackHold,
     StackRemoval,
     deployment_of,
     latest_deployment,
@@ -55,6 +56,7 @@ from orch_proto.control_pb2 import (
     DiffStackRequest,
     DiffStackResponse,
     Grant,
+    HoldStackRequest,
     ObjectChange,
     PlanStackResponse,
     RemoveStackRequest,
@@ -380,6 +382,40 @@ class Stacks(Objects[Stack]):
             if change.change == CHANGE_KIND_REMOVE and change.kind in _AWAITED and change.id
         ]
         return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
+
+    async def stop(self, name: str, *services: str, wait: bool = True) -> StackHold:
+        """Holds a stack at zero tasks until `start`. Deploys, schedules, requests and autoscaling start nothing.
+
+        Args:
+            name: the stack's name.
+            *services: only these services and their pods, named with or without the stack's prefix.
+            wait: return only when `follow_hold` has ended.
+
+        Raises:
+            NotFound: there is no such stack or service.
+            NotConvergedError: the wait has failed, for example because a node is down.
+        """
+        return await self._hold(HoldStackRequest(name=name, services=services, stop=True), wait=wait)
+
+    async def start(self, name: str, *services: str, wait: bool = True) -> StackHold:
+        """Ends a `stop`, which has the same arguments and errors. What was deployed meanwhile is released now."""
+        return await self._hold(HoldStackRequest(name=name, services=services), wait=wait)
+
+    def follow_hold(self, hold: StackHold, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
+        """Yields progress until stopped services have exited, or started ones have converged, as `wait` does."""
+        goal = Goal(hold.services, hold.started_at_unix_ms)
+        filters = as_filters(stack=[hold.id, hold.name])
+        return follow_progress(self._connection, f"the stack {hold.name}", filters, goal, timeout_s=timeout_s)
+
+    async def _hold(self, request: HoldStackRequest, *, wait: bool) -> StackHold:
+        started_at_unix_ms = now_unix_ms()
+        name = request.name
+        with rpc_errors(f"{'stop' if request.stop else 'start'} the stack {name}"):
+            response = await self._connection.control.HoldStack(request, timeout=APPLY_TIMEOUT_S)
+        hold = StackHold(name, response.stack_id, tuple(response.services), started_at_unix_ms)
+        if wait:
+            await require_converged(self.follow_hold(hold), f"the stack {name}", f"orch stack ps {name} --no-trunc")
+        return hold
 
     async def remove(self, name: str, *, wait: bool = True) -> StackRemoval:
         """Removes a stack with its services, networks, secrets and configs. Volumes are kept.

@@ -19,6 +19,7 @@ from orch_model.services.modes import (
     is_global,
     is_job,
     is_scheduled,
+    is_stopped,
     monitor_ms,
 )
 from orch_model.services.revisions import can_roll_back
@@ -120,7 +121,7 @@ def service_status_document(service: Service, counts: TaskCounts) -> Json:
         desired = concurrent_tasks(service.spec)
     return {
         "RunningTasks": counts.running,
-        "DesiredTasks": max(desired, 0),
+        "DesiredTasks": 0 if is_stopped(service) else max(desired, 0),
         "CompletedTasks": completed,
     }
 

@@ -9,7 +9,7 @@ from typing import Final
 from orch_model.enums import enum_word
 from orch_model.events import failure_text
 from orch_model.services.job_completions import JobSlot, SlotState, current_run
-from orch_model.services.modes import desired_tasks, is_scheduled, is_suspended
+from orch_model.services.modes import desired_tasks, is_scheduled, is_stopped, is_suspended
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import JobRun, RunOutcome, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED
@@ -105,6 +105,8 @@ def next_run(service: Service) -> str:
         return "queued"
     if status.next_due_unix_ms:
         return utc_minute(status.next_due_unix_ms)
+    if is_stopped(service):
+        return "stopped"
     return "suspended" if is_suspended(service) else "scheduled"
 
 

@@ -277,6 +277,16 @@ def scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
     )
 
 
+def hold_stack(request: control.HoldStackRequest, _find: Finder) -> AuditAction:
+    """Describes the stop or start of a stack, or of some of its services."""
+    stack = f"stack {request.name}"
+    names = request.services[:_MOST_NAMES]
+    if more := len(request.services) - len(names):
+        names.append(f"{more} more")
+    target = f"{', '.join(names)} of {stack}" if names else stack
+    return AuditAction(f"{'stop' if request.stop else 'start'} {target}", stack)
+
+
 def rebalance(request: control.RebalanceRequest, _find: Finder) -> AuditAction:
     """Describes a rebalance or its dry run."""
     subject = ", ".join(request.targets[:_MOST_NAMES])

@@ -110,6 +110,7 @@ _ROWS: Final = (
         Scope.CHECKED,
         retried=True,
     ),
+    _write("Control/HoldStack", Callers.DEPLOYERS, audit_wording.hold_stack, _LEADER, Scope.CHECKED),
     _write("Control/RemoveStack", Callers.DEPLOYERS, "remove [stack {0.name}]", _LEADER, Scope.CHECKED),
     _read("Control/Get", Callers.READERS, audit_wording.get, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True),
     _read(

@@ -56,6 +56,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.RemoveStackRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.RemoveStackResponse.FromString,
                 _registered_method=True)
+        self.HoldStack = channel.unary_unary(
+                '/orch.v1.Control/HoldStack',
+                request_serializer=orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.HoldStackResponse.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/orch.v1.Control/Get',
                 request_serializer=orch__proto_dot_control__pb2.GetRequest.SerializeToString,
@@ -289,6 +294,13 @@ class ControlServicer:
 
     def RemoveStack(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def HoldStack(self, request, context):
+        """Stops a stack or some of its services for maintenance, or starts them again.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -587,6 +599,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveStack,
                     request_deserializer=orch__proto_dot_control__pb2.RemoveStackRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.RemoveStackResponse.SerializeToString,
+            ),
+            'HoldStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.HoldStack,
+                    request_deserializer=orch__proto_dot_control__pb2.HoldStackRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.HoldStackResponse.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
                     servicer.Get,
@@ -902,6 +919,33 @@ class Control:
             '/orch.v1.Control/RemoveStack',
             orch__proto_dot_control__pb2.RemoveStackRequest.SerializeToString,
             orch__proto_dot_control__pb2.RemoveStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HoldStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/HoldStack',
+            orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
+            orch__proto_dot_control__pb2.HoldStackResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,8 @@ class ControlStub:
     DiffStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]
     """Compares two versions of a stack, or one with what runs."""
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]
+    HoldStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]
+    """Stops a stack or some of its services for maintenance, or starts them again."""
     Get: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]
     List: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]
     Create: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateRequest, _control_pb2.CreateResponse]
@@ -123,6 +125,8 @@ class ControlAsyncStub(ControlStub):
     DiffStack: _aio.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]  # type: ignore[assignment]
     """Compares two versions of a stack, or one with what runs."""
     RemoveStack: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]  # type: ignore[assignment]
+    HoldStack: _aio.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]  # type: ignore[assignment]
+    """Stops a stack or some of its services for maintenance, or starts them again."""
     Get: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]  # type: ignore[assignment]
     Create: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateRequest, _control_pb2.CreateResponse]  # type: ignore[assignment]
@@ -223,6 +227,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveStackResponse, _abc.Awaitable[_control_pb2.RemoveStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def HoldStack(
+        self,
+        request: _control_pb2.HoldStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.HoldStackResponse, _abc.Awaitable[_control_pb2.HoldStackResponse]]:
+        """Stops a stack or some of its services for maintenance, or starts them again."""
 
     @_abc_1.abstractmethod
     def Get(

@@ -135,6 +135,10 @@ class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason
     """Its rollout is paused or was rolled back."""
     WAIT_REASON_PARTNER: _WaitReason.ValueType  # 4
     """The service whose network this one shares was removed."""
+    WAIT_REASON_STOPPED_SERVICE: _WaitReason.ValueType  # 10
+    """`orch stack stop` holds the dependency, which may be an indirect one."""
+    WAIT_REASON_START: _WaitReason.ValueType  # 11
+    """After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
 
 class WaitReason(_WaitReason, metaclass=_WaitReasonEnumTypeWrapper): ...
 
@@ -147,6 +151,10 @@ WAIT_REASON_STOPPED_ROLLOUT: WaitReason.ValueType  # 3
 """Its rollout is paused or was rolled back."""
 WAIT_REASON_PARTNER: WaitReason.ValueType  # 4
 """The service whose network this one shares was removed."""
+WAIT_REASON_STOPPED_SERVICE: WaitReason.ValueType  # 10
+"""`orch stack stop` holds the dependency, which may be an indirect one."""
+WAIT_REASON_START: WaitReason.ValueType  # 11
+"""After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
 Global___WaitReason: _TypeAlias = WaitReason  # noqa: Y015
 
 class _MoveState:
@@ -2177,7 +2185,7 @@ class Stack(_message.Message):
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     stopped_since_unix_ms: _builtins.int
-    """Since when the whole stack has been stopped, or 0. A service that a deploy adds is then stopped too."""
+    """Since when the whole stack has been stopped; 0 once all its services are started. New ones begin stopped."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property

@@ -124,6 +124,7 @@ def seed(method: str, path: FieldPath, world: Any) -> Any:
 def _simple(method: str, first_field: str) -> dict[str, Any]:
     named = {"kind": "OBJECT_KIND_SERVICE", "reference": "shop_web"}
     seeds: dict[str, dict[str, Any]] = {
+        "Control/HoldStack": {"name": "shop", "services": ["web"], "stop": True},
         "Control/RemoveStack": {"name": "shop"},
         "Control/DiffStack": {"name": "shop", "from_version": 1},
         "Control/Get": named,

@@ -154,6 +154,7 @@ class Requests:
             ("PlanUpdate", update),
             ("ApplyStack", control.ApplyStackRequest(spec={"name": self._stack}, rollback=rollback)),
             ("ScaleServices", control.ScaleServicesRequest(scales=[{"service": service, "replicas": version - 1}])),
+            ("HoldStack", control.HoldStackRequest(name=self._stack, stop=version == 1)),
             ("Rebalance", control.RebalanceRequest()),
         ]
         return self._rng.choice(requests)

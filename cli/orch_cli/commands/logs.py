@@ -15,7 +15,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
 from orch_cli.output.listing import short_id
-from orch_cli.output.services import note_idle
+from orch_cli.output.services import note_without_tasks
 from orch_docker.documents import timestamp
 from orch_proto.node_pb2 import LogLine
 from orch_support.text import is_decimal
@@ -88,7 +88,7 @@ async def _run(arguments: argparse.Namespace) -> int:
                     sys.stderr.flush()
             if is_empty and arguments.targets:
                 named = await cluster.services.list(name=arguments.targets)
-                note_idle(service for service in named if service.spec.annotations.name in arguments.targets)
+                note_without_tasks(service for service in named if service.spec.annotations.name in arguments.targets)
     finally:
         out.end_line()
         err.end_line()

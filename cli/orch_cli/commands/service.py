@@ -15,12 +15,12 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
 from orch_cli.output.listing import add_list_options, print_listing
 from orch_cli.output.routes import canary_table
-from orch_cli.output.services import SERVICE_FILTERS, SERVICES, note_idle, service_rows
+from orch_cli.output.services import SERVICE_FILTERS, SERVICES, note_without_tasks, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_model.job_runs import active_run
 from orch_model.services.canary import awaits_promotion, has_canary, promotion_refusal
-from orch_model.services.modes import desired_tasks, is_scheduled
+from orch_model.services.modes import desired_tasks, is_scheduled, is_stopped, start_command
 from orch_model.services.revisions import is_waiting
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
@@ -58,7 +58,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             tasks = [task for task in listed if task.service_id in identifiers]
         print_tasks(tasks, await cluster.nodes.by_id(task.node_id for task in tasks), arguments, services=found)
         if not arguments.quiet:
-            note_idle(found)
+            note_without_tasks(found)
             for service in filter(has_canary, found):
                 await _note_canary(cluster, service)
     return status
@@ -103,8 +103,10 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
     async with connect(arguments, waiter.on_notice) as cluster:
         services = await cluster.services.scale_many(scales)
         for service in services:
-            print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}", flush=True)
-            if service.spec.HasField("autoscale"):
+            print(f"{service.spec.annotations.name} scaled to {desired_tasks(Service(spec=service.spec))}", flush=True)
+            if is_stopped(service):
+                note(f"It stays stopped until `{start_command(service)}`.")
+            elif service.spec.HasField("autoscale"):
                 effect = "continues from this count" if desired_tasks(service) else "is suspended until you scale it up"
                 note(f"It is autoscaled: autoscaling {effect}.")
         return await waiter.wait_for_services(cluster, services, scaling=True)

@@ -11,7 +11,7 @@ from orch_cli.output.tasks import format_ports
 from orch_model.job_runs import describe_schedule, is_between_runs
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState
-from orch_model.services.modes import desired_tasks, is_job
+from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_command
 from orch_model.services.revisions import is_waiting
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Service
@@ -50,6 +50,8 @@ def mode_name(service: Service) -> str:
 def replicas_text(service: Service, counted: TaskCounts) -> str:
     """Formats the REPLICAS column: ``2/3``, ``3/3 (1 up to date)``, or ``1/1 (3/5 completed)`` for a job."""
     running = counted.running
+    if is_stopped(service) and not service.fault:
+        return f"{running}/0 (stopped)"
     if service.is_skipped and not service.fault:
         return f"{running}/0 (completed earlier)"
     suffix = "".join(f" ({remark})" for remark in _remarks(service, counted))
@@ -100,9 +102,11 @@ def service_rows(
     return SERVICES.rows((_CountedService(service, counts[service.id]) for service in ordered), no_trunc=no_trunc)
 
 
-def note_idle(services: Iterable[Service]) -> None:
-    """Says why idle services have neither tasks nor logs."""
+def note_without_tasks(services: Iterable[Service]) -> None:
+    """Says why idle and stopped services have neither tasks nor logs."""
     for service in services:
-        if not service.idle_since_unix_ms:
-            continue
-        note(f"{service.spec.annotations.name} is idle and has no tasks. A request to one of its routes starts it.")
+        name = service.spec.annotations.name
+        if is_stopped(service):
+            note(f"{name} is stopped. `{start_command(service)}` starts it.")
+        elif service.idle_since_unix_ms:
+            note(f"{name} is idle and has no tasks. A request to one of its routes starts it.")

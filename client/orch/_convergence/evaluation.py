@@ -26,6 +26,7 @@ from orch_model.services.modes import (
     is_global,
     is_job,
     is_scheduled,
+    is_stopped,
     is_suspended,
     slot_of,
 )
@@ -35,7 +36,7 @@ from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
 from orch_model.services.verdict import MAY_COMPLETE, is_periodic
 from orch_model.templates.placeholders import slot_name
-from orch_proto.objects_pb2 import WAIT_REASON_PROMOTION, Node, Service, Task
+from orch_proto.objects_pb2 import WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE, Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
@@ -121,6 +122,8 @@ class ServiceProgress:
     is_scheduled: bool = False
     #: Whether a rollback has restored it as completed, without running it again.
     is_skipped: bool = False
+    #: Whether `Stacks.stop` holds it at zero tasks. Its changes have not been tried.
+    is_stopped: bool = False
 
     @property
     def up_to_date(self) -> int:
@@ -139,7 +142,7 @@ class ServiceProgress:
             return str(self.verdict.value)
         if self.unfinished:
             return "still running"
-        if self.is_scheduled:
+        if self.is_scheduled or self.is_stopped:
             return self.reason
         if self.is_skipped:
             return "completed earlier"
@@ -173,6 +176,8 @@ def without_tasks(name: str, verdict: ServiceConvergence, reason: str = "") -> S
 
 def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
     """Returns the progress of a service, given all its tasks, including old ones, and the nodes that are down."""
+    if is_stopped(service) and not service.fault:
+        return _evaluate_stop(service, tasks, down)
     if is_scheduled(service) and not service.fault:  # no change waits for its runs
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
         verdict = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
@@ -195,6 +200,19 @@ def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str,
     if stopping and progress.verdict is ServiceConvergence.WORKING and not progress.failing_task:
         return replace(progress, reason=waiting_to_stop(stopping))
     return progress
+
+
+def _evaluate_stop(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
+    progress = without_tasks(service.spec.annotations.name, ServiceConvergence.CONVERGED, "stopped")
+    left = [
+        task
+        for task in tasks
+        if task.desired_state <= TASK_STATE_RUNNING or (is_on_node(task) and task.node_id not in down)
+    ]
+    if left:
+        progress = replace(progress, verdict=ServiceConvergence.WORKING, reason=waiting_to_stop(left))
+    running = count_tasks(service, tasks, down).running
+    return replace(progress, running=running, stopping=running, is_stopped=True)
 
 
 def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
@@ -504,6 +522,8 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
         has_ready_canaries = progress.canaries is not None and progress.verdict is ServiceConvergence.CONVERGED
         if is_behind_canary or has_ready_canaries:
             found[name] = replace(progress, verdict=ServiceConvergence.AWAITS_PROMOTION)
+        elif name in waiting and wait.reason == WAIT_REASON_STOPPED_SERVICE and _is_held(by_name.get(wait.service)):
+            found[name] = replace(progress, verdict=ServiceConvergence.BLOCKED)
 
     def pass_on(verdict: ServiceConvergence, applies: Callable[[Service, Mapping[str, ServiceProgress]], bool]) -> None:
         while held := {name for name in waiting if applies(by_name[name], found)}:
@@ -514,6 +534,11 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
     pass_on(ServiceConvergence.BLOCKED, _has_stalled_dependency)
     pass_on(ServiceConvergence.AWAITS_PROMOTION, _requires_unpromoted_service)
     return list(found.values())
+
+
+def _is_held(dependency: Service | None) -> bool:
+    """Returns False if a dependency is known to have been started, which its dependents learn a moment later."""
+    return dependency is None or is_stopped(dependency)
 
 
 def _await_completions(services: Mapping[str, Service], found: dict[str, ServiceProgress]) -> None:

@@ -172,6 +172,7 @@ class DrainGoal(Goal):
         service = Service(id=stored.id, spec=stored.spec, spec_version=stored.spec_version, fault=stored.fault)
         service.outcome = RELEASE_OUTCOME_SUCCEEDED  # whatever has become of its last change
         service.idle_since_unix_ms = stored.idle_since_unix_ms
+        service.stopped_since_unix_ms = stored.stopped_since_unix_ms
         service.spec.ClearField("depends_on")
         service.spec.ClearField("schedule")
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)

@@ -9,7 +9,7 @@ from typing import Final
 
 from orch._convergence.evaluation import NONE_DOWN, ServiceConvergence, ServiceProgress, evaluate_services, short_name
 from orch._convergence.pods import apply_pods
-from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import ROLLBACK_STATES, request_failure
 from orch_model.services.restart import was_lost
 from orch_model.services.task_counts import is_stopping
@@ -100,7 +100,7 @@ class VerdictReader:
         if clock.offset_ms < 0:
             self._since_unix_ms = min(self._since_unix_ms, clock.started_ms + clock.offset_ms)
         for service in services:
-            if service.pending_delete or service.fault or is_scheduled(service):
+            if service.pending_delete or service.fault or is_scheduled(service) or is_stopped(service):
                 continue
             evidence = Evidence(service, tasks.get(service.id, ()), down.__contains__, now_ms + clock.offset_ms)
             progress = self._with_crashes(found[service.spec.annotations.name], evidence)

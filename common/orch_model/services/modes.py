@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -26,13 +27,30 @@ def is_global(service: Service) -> bool:
 
 def desired_tasks(service: Service) -> int | None:
     """Returns the desired number of tasks or job completions; None until a global service's nodes are counted."""
-    if service.is_skipped:
+    if service.is_skipped or (is_stopped(service) and not is_job(service)):
         return 0
     if service.spec.mode.HasField("replicated_job"):
         return service.spec.mode.replicated_job.total_completions
     if not is_global(service):
         return 0 if service.idle_since_unix_ms else service.spec.mode.replicated.replicas
     return service.global_nodes if service.HasField("global_nodes") else None
+
+
+def is_stopped(service: Service) -> bool:
+    """Returns whether `orch stack stop` holds the service at zero tasks."""
+    return bool(service.stopped_since_unix_ms)
+
+
+def is_dormant(service: Service) -> bool:
+    """Returns whether the service is idle or stopped, and so gets its tasks back without a change to its spec."""
+    return bool(service.idle_since_unix_ms) or is_stopped(service)
+
+
+def start_command(service: Service) -> str:
+    """Returns the command that starts a stopped service."""
+    annotations = service.spec.annotations
+    stack = annotations.labels.get(NAMESPACE_LABEL, "")
+    return f"orch stack start {stack} {annotations.name.removeprefix(f'{stack}_')}"
 
 
 def is_job(service: Service) -> bool:
@@ -46,7 +64,9 @@ def is_scheduled(service: Service) -> bool:
 
 
 def is_suspended(job: Service) -> bool:
-    """Returns whether a job has been scaled to 0, which also stops its schedule."""
+    """Returns whether a job is stopped or has been scaled to 0, which also stops its schedule."""
+    if is_stopped(job):
+        return True
     return not is_global(job) and not job.spec.mode.replicated_job.total_completions
 
 
@@ -60,8 +80,8 @@ def concurrent_tasks(spec: ServiceSpec) -> int:
 
 def most_tasks(spec: ServiceSpec) -> int:
     """Like `concurrent_tasks`, at the size to which a service can grow without another request."""
-    is_stopped = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
-    if is_stopped:  # the autoscaler leaves it at 0
+    is_scaled_to_zero = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
+    if is_scaled_to_zero:  # the autoscaler leaves it at 0
         return 0
     return spec.autoscale.max_replicas or concurrent_tasks(spec)
 

@@ -21,11 +21,14 @@ from orch_model.services.job_completions import SlotState, count_slots, is_activ
 from orch_model.services.modes import (
     Slot,
     desired_tasks,
+    is_dormant,
     is_job,
     is_scheduled,
+    is_stopped,
     monitor_ms,
     progress_deadline_ms,
     slot_of,
+    start_command,
 )
 from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.services.releases import is_leaving
@@ -285,8 +288,8 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
         return "is being removed" if service.pending_delete else "is retiring until its stack's release has succeeded"
     if service.is_skipped:
         return "counts as completed: a rollback has restored it without running it again"
-    if service.idle_since_unix_ms:
-        return "is idle: the next request to one of its routes starts it"
+    if is_dormant(service):
+        return _dormant_state(service)
     if is_scheduled(service):
         run = active_run(service)
         current = f"{describe_run(run)}; " if run else ""
@@ -297,6 +300,12 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
     return f"has {running} of {counted(desired_tasks(service) or 0, 'replica')} running"
 
 
+def _dormant_state(service: Service) -> str:
+    if is_stopped(service):
+        return f"is stopped: `{start_command(service)}` starts it"
+    return "is idle: the next request to one of its routes starts it"
+
+
 def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
     if is_waiting(service):
         yield Step(0, WARNING, f"{service.spec.annotations.name} {service.wait.message}")
@@ -305,7 +314,7 @@ def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
     peers = (each.spec for each in snapshot.services.values() if each.stack_id == service.stack_id)
     if sharers := [each.annotations.name for each in peers if partner_of(each.task) == service.spec.annotations.name]:
         yield Step(0, DETAIL, f"its tasks are placed and replaced together with {', '.join(sorted(sharers))}, as pods")
-    if service.spec.HasField("autoscale") and not service.idle_since_unix_ms:
+    if service.spec.HasField("autoscale") and not is_dormant(service):
         bounds = service.spec.autoscale
         if desired_tasks(service):
             reason = snapshot.autoscaling.get(service.id, "its usage is not known yet")
@@ -318,6 +327,9 @@ def _rollout_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
     """Yields how far an update or rollback has come, and the timers that are running."""
     status = service.update_status
     if status.state not in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):
+        return
+    if is_stopped(service):
+        yield Step(0, CHANGE, "its release goes on when it is started")
         return
     if awaits_promotion(service):
         yield Step(0, CHANGE, status.message)

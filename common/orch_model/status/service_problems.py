@@ -17,7 +17,16 @@ from orch_model.bounds.kinds import as_size
 from orch_model.job_runs import active_run
 from orch_model.services.constraints import constraints_of
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_standalone, slot_of
+from orch_model.services.modes import (
+    Slot,
+    desired_tasks,
+    is_global,
+    is_job,
+    is_scheduled,
+    is_standalone,
+    is_stopped,
+    slot_of,
+)
 from orch_model.services.pods import partner_of, partners_of
 from orch_model.services.releases import PAUSED, fails_requests
 from orch_model.services.restart import uptime_ms
@@ -36,6 +45,7 @@ from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, WAIT_REASON_STOPPED_R
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
 from orch_support.text import counted
 
+_NAMED_SERVICES: Final = 5
 _FAILURES: Final = (TASK_STATE_FAILED, TASK_STATE_REJECTED)
 _EXITS: Final = (TASK_STATE_COMPLETE, *_FAILURES)
 
@@ -55,7 +65,30 @@ def service_problems(
     settled.update(check.service.id for check in checks if not found[check.name] and check.is_steady())
     _link_paused_pods([check.service for check in checks], found)
     _add_dependency_problems(checks, found)
-    return [problem for problems in found.values() for problem in problems]
+    return [*(problem for problems in found.values() for problem in problems), *_stop_problems(snapshot)]
+
+
+def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields one reminder for each stack with stopped services, so that no hold is forgotten."""
+    by_stack: dict[str, list[Service]] = {}
+    for service in snapshot.services.values():
+        if is_stopped(service) and not service.pending_delete:
+            by_stack.setdefault(snapshot.stack_name(service), []).append(service)
+    for stack, services in by_stack.items():
+        names = sorted(service.spec.annotations.name for service in services)
+        others = len(names) - _NAMED_SERVICES
+        yield ClusterProblem(
+            key=f"stack/{stack}/stopped",
+            severity=Severity.WARNING,
+            kind="stack",
+            name=stack,
+            summary=f"has {counted(len(names), 'stopped service')}",
+            cause=", ".join(names[:_NAMED_SERVICES]) + (f" and {others} more" if others > 0 else ""),
+            advice=f"When the maintenance is over, run `orch stack start {quote(stack)}`.",
+            command=f"orch stack services {quote(stack)}",
+            since_unix_ms=min(service.stopped_since_unix_ms for service in services),
+            stack=stack,
+        )
 
 
 def _add_dependency_problems(checks: Sequence[_Check], found: Mapping[str, list[ClusterProblem]]) -> None:
@@ -129,7 +162,7 @@ class _Check:
         """Returns one problem for each cause."""
         if self.service.fault:
             return [self._problem(service_wording.fault(self.service))]
-        if self.service.pending_delete or self.service.is_skipped:
+        if self.service.pending_delete or self.service.is_skipped or is_stopped(self.service):
             return []
         by_topic: dict[str, Finding] = {}
         for finding in (
@@ -422,7 +455,7 @@ class _Check:
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
         """Returns a problem if the service waits for one that has a problem, or has waited for too long."""
         service = self.service
-        if any(_topic(problem) == "partner" for problem in found[self.name]):
+        if is_stopped(service) or any(_topic(problem) == "partner" for problem in found[self.name]):
             return None
         causes = (problem for each in service.spec.depends_on for problem in found.get(each.service, ()))
         cause = next(causes, None)

@@ -123,6 +123,7 @@ groups:
         expr: >-
           (sum by (stack, service, host, path) (increase(orch_route_requests_total{code="5xx"}[5m])) >= 10)
           / sum by (stack, service, host, path) (increase(orch_route_requests_total[5m])) > 0.05
+          unless on (stack, service) max_over_time(orch_service_stopped[5m]) > 0
         for: 5m
         labels: {severity: page}
         annotations:

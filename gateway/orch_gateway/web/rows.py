@@ -16,7 +16,15 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services.canary import awaits_promotion, promotion_refusal
 from orch_model.services.job_completions import SlotState, count_slots
-from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
+from orch_model.services.modes import (
+    desired_tasks,
+    is_dormant,
+    is_job,
+    is_scheduled,
+    is_standalone,
+    is_stopped,
+    start_command,
+)
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import version_has_run
 from orch_model.services.revisions import belongs_to, can_roll_back
@@ -207,11 +215,11 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
     bounds = spec.autoscale
     state = enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else ""
     counts = count_tasks(service, tasks, down)
-    is_stopped = is_standalone(service) and not should_run(tasks)
+    is_stopped_container = is_standalone(service) and not should_run(tasks)
     ports: Sequence[types.PortConfig | types.PortStatus]
     if is_standalone(service):
         mode = "container"
-        desired = 0 if is_stopped else 1
+        desired = 0 if is_stopped_container else 1
         ports = next((task.status.ports for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING), ())
     else:
         mode = spec.mode.WhichOneof("mode") or "replicated"
@@ -224,8 +232,9 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "image": container.image.partition("@")[0],
         "tag": image_tag(container.image),
         "desired": desired,
-        "isStopped": is_stopped,
-        "idleReplicas": spec.mode.replicated.replicas if service.idle_since_unix_ms else 0,
+        "isStopped": is_stopped_container,
+        "startCommand": start_command(service) if is_stopped(service) else "",
+        "idleReplicas": spec.mode.replicated.replicas if is_dormant(service) else 0,
         "running": counts.running - counts.stopping,
         "upToDate": counts.up_to_date,
         "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,

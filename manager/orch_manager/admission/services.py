@@ -44,7 +44,7 @@ from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import written_volume
 from orch_model.services.constraints import constraints_of, preference_problem, unmet_reason
-from orch_model.services.modes import is_standalone, mention
+from orch_model.services.modes import is_standalone, is_stopped, mention, start_command
 from orch_model.services.revisions import has_fallback
 from orch_model.services.secret_variables import data_problem, secret_references
 from orch_proto import defaults
@@ -194,6 +194,7 @@ def admit_services(
         *owner_warnings,
         *pod_warnings,
         *_idleness_warnings(writes),
+        *_stop_warnings(writes),
         *_preference_warnings(writes),
     ]
 
@@ -273,6 +274,12 @@ def _release_warnings(writes: Sequence[ServiceWrite], models: Sequence[Service |
 def _overlapping_volume(spec: ServiceSpec) -> str:
     starts_first = UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order)
     return written_volume(spec) if starts_first else ""
+
+
+def _stop_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:
+    for write in writes:
+        if write.current is not None and is_stopped(write.current) and write.spec != write.current.spec:
+            yield f"service {write.name} is stopped: the change takes effect with `{start_command(write.current)}`"
 
 
 def _idleness_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:

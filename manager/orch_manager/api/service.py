@@ -141,6 +141,11 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return await in_thread(self._store, lambda: diff(self._store, request))
 
+    async def HoldStack(self, request: control.HoldStackRequest, context: _Context) -> control.HoldStackResponse:
+        """Stops or starts services of a stack."""
+        del context
+        return await self._stacks.hold(request)
+
     async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:
         """Starts removing a stack."""
         del context

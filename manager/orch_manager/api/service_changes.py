@@ -23,7 +23,15 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
-from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_suspended
+from orch_model.services.modes import (
+    is_global,
+    is_job,
+    is_scheduled,
+    is_standalone,
+    is_stopped,
+    is_suspended,
+    start_command,
+)
 from orch_model.services.pods import is_pod_release
 from orch_model.services.update_verbs import UpdateVerb
 from orch_proto.control_pb2 import ScaleServicesRequest
@@ -113,6 +121,8 @@ def with_requested_run(transaction: Transaction, job: Service, author: str, now_
     name = job.spec.annotations.name
     if not is_job(job) or job.pending_delete:
         raise FailedPrecondition(what, "it is not a job", "`orch job ls` lists the jobs")
+    if is_stopped(job):
+        raise FailedPrecondition(what, "it is stopped", f"start it first: {start_command(job)}")
     if is_suspended(job):
         raise FailedPrecondition(what, "it has no replicas", f"scale it first: orch service scale {name}=1")
     if is_scheduled(job):

@@ -26,7 +26,7 @@ from orch_manager.upgrade.old_nodes import check_nodes_know_team
 from orch_model.log_cursor import LogCursor
 from orch_model.nodes import FILE_CALLS
 from orch_model.services.constraints import first_violated
-from orch_model.services.modes import is_standalone
+from orch_model.services.modes import is_standalone, is_stopped, start_command
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Stack, Task
@@ -227,6 +227,8 @@ class StreamApi:
         what = f"cannot reach '{target}'"
         service_id, tasks = find_target(self._store, target)
         service = self._store.get(Service, service_id)
+        if service and is_stopped(service) and not any(task.id == target for task in tasks):
+            raise FailedPrecondition(what, "it is stopped", f"start it first: {start_command(service)}")
         if service and service.idle_since_unix_ms:
             raise FailedPrecondition(what, "it is idle", "a request to one of its routes starts it")
         runs = (task for task in tasks if is_standalone(task) and task.node_id)

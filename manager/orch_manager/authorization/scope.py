@@ -67,6 +67,7 @@ class TeamScope:
         self._checks: dict[type, Callable[[str, Any], None]] = {
             control.ApplyStackRequest: self._apply,
             control.DiffStackRequest: self._named_stack,
+            control.HoldStackRequest: self._named_stack,
             control.RemoveStackRequest: self._named_stack,
             control.CreateRequest: self._create,
             control.UpdateRequest: self._update,
@@ -112,7 +113,9 @@ class TeamScope:
             if not is_shared and owner_by_name(self._reader, Network, name) != team:
                 raise not_shared(team, name)
 
-    def _named_stack(self, team: str, request: control.DiffStackRequest | control.RemoveStackRequest) -> None:
+    def _named_stack(
+        self, team: str, request: control.DiffStackRequest | control.HoldStackRequest | control.RemoveStackRequest
+    ) -> None:
         self._require_names(team, Stack, [request.name])
 
     def _create(self, team: str, request: control.CreateRequest) -> None:

@@ -21,7 +21,7 @@ from orch_model.nodes import node_availability, node_problems, node_role, node_s
 from orch_model.services import effects, rebalance_moves
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.canary import awaits_promotion, has_canary
-from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.services.releases import request_failure
 from orch_model.status.route_problems import failure_summary
@@ -287,7 +287,9 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         before.mode.CopyFrom(after.mode)
     yield from _release_facts(old, new, before, by_user=by_user)
     yield from _run_facts(old, new, by_user=by_user)
-    if new.idle_since_unix_ms and not old.idle_since_unix_ms:
+    if is_stopped(new) != is_stopped(old):
+        yield _Fact(CHANGE, "stopped" if is_stopped(new) else "started", "")
+    elif new.idle_since_unix_ms and not old.idle_since_unix_ms:
         yield _Fact(DETAIL, "idle", f"no requests for {as_duration(after.idle_after_ms)}")
     elif old.idle_since_unix_ms and not new.idle_since_unix_ms:
         yield _Fact(DETAIL, "woken", "" if by_user or before != after else "a request arrived")

@@ -27,7 +27,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.services.job_completions import SlotState
-from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_suspended
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
@@ -358,11 +358,13 @@ class ObjectCollector:
         )
         required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
+        stopped = GaugeMetricFamily("orch_service_stopped", "1 while orch stack stop holds it.", labels=labels)
         census = self._census.by_service()
         for service in self._store.all(Service):
             if service.pending_delete:
                 continue  # its missing replicas must not raise an alert
             named = _labels_of(self._store, service)
+            stopped.add_metric(named, is_stopped(service))
             tasks = census[service.id].counts if service.id in census else TaskCounts()
             if is_job(service):
                 # A finished job has no running tasks; that must not look like missing replicas.
@@ -381,6 +383,7 @@ class ObjectCollector:
         yield running
         yield up_to_date
         yield updating
+        yield stopped
         yield required
         yield slots
         yield from self._schedules()

@@ -14,14 +14,16 @@ from orch_manager.store.schema import copy_of
 from orch_model.job_runs import is_between_runs
 from orch_model.services import effects
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled
+from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_stopped
 from orch_model.services.pods import is_pod_release
 from orch_model.services.releases import PAUSED, ROLLBACK_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_SUCCEEDED,
     WAIT_REASON_CONDITION,
     WAIT_REASON_PROMOTION,
     WAIT_REASON_STOPPED_ROLLOUT,
+    WAIT_REASON_STOPPED_SERVICE,
     Service,
     Task,
     Wait,
@@ -80,6 +82,11 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
         if found is None or is_scheduled(found[0]):
             continue  # a removed dependency no longer blocks, and a scheduled one may not run for a year
         other, slots = found
+        if is_stopped(other):
+            if not dependency.required or _has_done_its_work(other):
+                continue
+            message = f"waits for {dependency.service}, which is stopped"
+            return Wait(reason=WAIT_REASON_STOPPED_SERVICE, service=dependency.service, message=message)
         if service.wait.accepts_stable and _suffices_for_a_run(dependency, other, slots):
             continue
         if service.wait.accepts_stable and _is_unproven_addition(other, service):
@@ -87,14 +94,19 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
         held = _held_rollout(other, service)
         if held and dependency.required:
             return held
-        if dependency.required and other.wait.reason == WAIT_REASON_PROMOTION:
+        if dependency.required and other.wait.reason in (WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE):
             return other.wait
-        unmet = _unmet_condition(dependency, other, slots)
+        unmet = unmet_condition(dependency, other, slots)
         # An optional dependency is waited for only while it may still come up by itself.
         may_come_up = not held and not slots.failed
         if unmet and (dependency.required or may_come_up):
             return unmet
     return None
+
+
+def _has_done_its_work(service: Service) -> bool:
+    runs_once = is_job(service) or service.has_completed
+    return service.is_skipped or (runs_once and service.outcome == RELEASE_OUTCOME_SUCCEEDED)
 
 
 def is_abandoned(service: Service) -> bool:
@@ -146,7 +158,8 @@ def _held_rollout(other: Service, service: Service) -> Wait | None:
     return None
 
 
-def _unmet_condition(dependency: Dependency, other: Service, slots: Readiness) -> Wait | None:
+def unmet_condition(dependency: Dependency, other: Service, slots: Readiness) -> Wait | None:
+    """Returns a wait for a dependency that does not meet its condition."""
     condition = dependency.condition
     desired = desired_tasks(other)
     ready = len(slots.ready[condition])

@@ -39,7 +39,7 @@ from orch_model.ingress.entrances import numbered_ports, ports_among, served_por
 from orch_model.ingress.syntax import route_name
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import desired_tasks, is_standalone
+from orch_model.services.modes import desired_tasks, is_standalone, is_stopped
 from orch_model.services.releases import UNFINISHED, is_leaving
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
 from orch_model.services.verdict import has_lasted, monitor_period_ms
@@ -201,7 +201,7 @@ class _Holder:
         """Whether the latest revision can take all requests. A task without a health check may not listen yet."""
         service = self.service
         is_held_back = is_waiting(service) or has_canary(service) or self._now_ms < self._not_before_ms
-        if self.is_failing or is_held_back:
+        if self.is_failing or is_held_back or is_stopped(service):
             return False
         working = sum(
             task.status.health.state == HEALTH_STATE_HEALTHY or has_lasted(task, service, self._now_ms)

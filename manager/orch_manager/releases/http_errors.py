@@ -23,7 +23,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.ingress.entrances import served_routes
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import monitor_ms, routes_to_tasks
+from orch_model.services.modes import is_stopped, monitor_ms, routes_to_tasks
 from orch_model.services.releases import compared_versions, fails_requests, has_candidate
 from orch_model.services.revisions import has_fallback
 from orch_model.services.verdict import is_judged_by_requests
@@ -272,6 +272,8 @@ def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
 
 
 def _is_judged(service: Service) -> bool:
+    if is_stopped(service):
+        return False
     if service.trial.giver_id:
         return not service.pending_delete
     return is_judged_by_requests(service) or (has_candidate(service) and _promotes_itself(service))

@@ -15,7 +15,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.network.published_ports import protocol_name
 from orch_model.services.canary import exclusive_volume, written_sources
-from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone
+from orch_model.services.modes import desired_tasks, is_dormant, is_job, is_scheduled, is_standalone
 from orch_model.services.pods import keeps_partner, partner_of, pod_version
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto import defaults
@@ -83,11 +83,11 @@ def _deserted_partners(sharer: Service, stored: Service) -> Iterator[tuple[str, 
 
 
 def _present_uses(service: Service | None) -> set[str]:
-    """Leaves out what only a stopped service, or a revision that has yet to start, would use."""
+    """Leaves out what only a service without replicas, or a revision that has yet to start, would use."""
     if service is None:
         return set()
-    is_stopped = desired_tasks(service) == 0 and not service.idle_since_unix_ms and not is_job(service)
-    if is_stopped:
+    is_scaled_to_zero = desired_tasks(service) == 0 and not is_dormant(service) and not is_job(service)
+    if is_scaled_to_zero:
         return set()
     has_waiting_candidate = is_waiting(service) and not is_stable(service)
     return _exclusive_uses(service.previous.spec if has_waiting_candidate else service.spec)

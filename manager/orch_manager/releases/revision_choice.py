@@ -29,7 +29,7 @@ from orch_model.services.revisions import (
 )
 from orch_model.services.vacancies import is_unplaced
 from orch_model.services.verdict import MAY_COMPLETE
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import WAIT_REASON_START, Service, Task
 from orch_proto.types_pb2 import (
     RESTART_CONDITION_NONE,
     UPDATE_ORDER_START_FIRST,
@@ -51,6 +51,8 @@ class Reach:
 
 def revision_for(slot: Slot, service: Service, reach: Reach) -> AnyRevision | None:
     """Returns the revision of a slot's next task: `service` for the latest, `service.previous`, or None for no task."""
+    if service.wait.reason == WAIT_REASON_START and not any(map(task_states.should_run, reach.tasks.get(slot, ()))):
+        return None
     if is_waiting(service):
         return _revision_while_waiting(slot, service, reach.tasks.get(slot, ()))
     if reach.candidate_slots is not None:

@@ -15,7 +15,7 @@ from orch_manager.state.routes import drop_what_needs_routes
 from orch_manager.store.schema import copy_of
 from orch_model.ingress.syntax import route_name
 from orch_model.services import effects
-from orch_model.services.modes import desired_tasks
+from orch_model.services.modes import desired_tasks, is_stopped
 from orch_model.services.pods import partner_of, pod_version
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
@@ -82,6 +82,8 @@ def _is_monitored(service: Service) -> bool:
 
 def _counts_as_succeeded(service: Service) -> bool:
     """Returns whether a candidate that is replaced before its verdict becomes the stable revision all the same."""
+    if is_stopped(service):
+        return False  # it may never have had a task
     if _is_monitored(service):
         return True  # all its tasks have lasted, and Docker's client has reported success
     if partner_of(service.spec.task) and pod_version(service):

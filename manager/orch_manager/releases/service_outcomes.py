@@ -16,7 +16,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
-from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone
+from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.vacancies import is_unplaced
@@ -29,7 +29,7 @@ _GOOD: Final = (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_MONIT
 
 def needs_verdict(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is on trial. A crash still counts while the rest of its stack's deploy is under way."""
-    if is_standalone(service):
+    if is_standalone(service) or (is_stopped(service) and not service.is_skipped):
         return False
     has_worked = service.outcome == objects.RELEASE_OUTCOME_SUCCEEDED and is_stable(service)
     return not has_worked or (not service.is_retiring and is_on_trial(reader, service.stack_id))
@@ -137,6 +137,8 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
     """Starts a new trial for a decided service that does not work now. A deploy also checks unchanged services."""
     if service.outcome not in (objects.RELEASE_OUTCOME_SUCCEEDED, objects.RELEASE_OUTCOME_FAILED):
         return
+    if is_stopped(service):  # its start begins a trial
+        return
     if fails_requests(service):  # only a new update compares the versions again
         return
     tasks = reader.find(Task, service_id=service.id)
@@ -184,14 +186,15 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
         if other.outcome != objects.RELEASE_OUTCOME_IN_PROGRESS or not is_in_release(other):
             continue
         # The members of a pod wait for each other.
-        if all(member.id != crashing.id and _only_needs_time(reader, member) for member in pod_services(reader, other)):
+        if all(member.id != crashing.id and only_needs_time(reader, member) for member in pod_services(reader, other)):
             return True
     return False
 
 
-def _only_needs_time(reader: StoreReader, service: Service) -> bool:
+def only_needs_time(reader: StoreReader, service: Service) -> bool:
+    """Returns whether nothing is known that would keep a service's tasks from starting."""
     is_troubled = service.trial.cause or service.fault
-    is_held_back = is_waiting(service) or service.outcome == objects.RELEASE_OUTCOME_PAUSED
+    is_held_back = is_waiting(service) or is_stopped(service) or service.outcome == objects.RELEASE_OUTCOME_PAUSED
     if is_troubled or is_held_back:
         return False
     # A verdict does not say that a job, or an old task of an update, lacks a working node.

@@ -66,6 +66,8 @@ def other_operations(shape: Shape) -> list[ops.Operation]:
     choices += [ops.RollBackStack(to=1), ops.DeployWorker(), ops.Pause(), ops.Resume(), ops.Wait(60), ops.Wait(660)]
     choices += [ops.Drain(0), ops.Drain(1), ops.LoseNode(0), ops.LoseNode(1), ops.LoseNode(1, hurry=True)]
     choices += [ops.RestoreNodes(), ops.Rebalance(), ops.ChangeLeader(), ops.ChangeLeader(hurry=True)]
+    choices += [ops.Maintain(each) for each in (None, ops.Deploy(), ops.RollBackStack(), ops.ChangeLeader())]
+    choices += [ops.Maintain(ops.Deploy(), only_site=True)]
     by_feature = [
         (shape.replicas != "global", [ops.Scale(0), ops.Scale(1), ops.Scale(4)]),
         (shape.canary, [ops.Promote()] * 6),

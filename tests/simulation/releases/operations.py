@@ -144,6 +144,35 @@ class RollBackStack(Operation):
         return await self.follow(world, world.versions[deployment.restored_version], deployment)
 
 
+@dataclass(frozen=True)
+class Maintain(Operation):
+    """Stops the stack or only the site, does something meanwhile, and starts it again."""
+
+    meanwhile: Operation | None = None
+    only_site: bool = False
+
+    def __str__(self) -> str:
+        return f"Maintain({self.meanwhile}, only_site={self.only_site})"
+
+    async def run(self, world: World) -> Result:
+        hold = await world.api.stacks.stop("shop", *([world.site] if self.only_site else []), wait=False)
+        stop = await self.wait(world.api.stacks.follow_hold(hold, timeout_s=TIMEOUT_S))
+        assert stop.status == "done" or not all(node.connected for node in world.nodes), stop.text
+        known = len(world.facts.started)
+        result = await self.meanwhile.attempt(world) if self.meanwhile else Result()
+        assert result.status != "timed out", f"a command hangs during a stop: {result.text}"
+        await asyncio.sleep(20)
+        ran = {each.service for each in (*world.facts.started[known:], *world.processes.values())}
+        assert not (ran.intersection(hold.services) if self.only_site else ran), f"{ran} ran during a stop"
+        assert any(each.key == "stack/shop/stopped" for each in await world.api.cluster.status("shop"))
+        hold = await world.api.stacks.start("shop", wait=False)
+        start = await self.wait(world.api.stacks.follow_hold(hold, timeout_s=TIMEOUT_S))
+        status: Literal["refused", "accepted"] = "refused" if result.status == "refused" else "accepted"
+        return replace(
+            result, status=status, text=f"{result.text}\n{start.text}\nstart: {start.status}", advised=self.meanwhile
+        )
+
+
 # ---- the site ----------------------------------------------------------------------------------------
 
 

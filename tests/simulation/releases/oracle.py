@@ -18,7 +18,7 @@ from simulation.releases.world import View, World
 
 @dataclass(frozen=True)
 class Step:
-    """An operation that has run. For `FollowAdvice`, it is the advised one."""
+    """An operation that has run. For `FollowAdvice`, it is the advised one, and for `Maintain` the inner one."""
 
     operation: ops.Operation
     result: ops.Result

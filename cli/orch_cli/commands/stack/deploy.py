@@ -202,6 +202,8 @@ async def _follow(
     await print_details(cluster, progress)
     if progress.outcome is not orch.Outcome.CONVERGED:
         _explain(progress, deployment, waiter.timeout_s)
+    elif any(service.is_stopped for service in progress.services):
+        note(f"Stopped services stay stopped. `orch stack start {name}` runs them with this version.")
     elif prune and not progress.awaiting_promotion:  # pruned services stay until the release has succeeded
         left = await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)
         if left:
@@ -240,7 +242,9 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
     created = {change.name for change in deployment.changes if change.change == CHANGE_KIND_CREATE}
     if text := address_note(service.endpoint for service in progress.services if service.name in created):
         print(text)
-    if progress.outcome is orch.Outcome.CONVERGED:
+    if progress.services and all(service.is_stopped for service in progress.services):
+        done = "stored"
+    elif progress.outcome is orch.Outcome.CONVERGED:
         done = "reached its canary" if progress.awaiting_promotion else "converged"
     else:
         done = "not converged"
@@ -253,7 +257,10 @@ def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: fl
     stack = deployment.name
     what = f"the stack {stack} has not converged"
     advice = f"`orch status {stack}` shows what is wrong, and `orch stack ps {stack} --no-trunc` every task"
-    if progress.outcome is orch.Outcome.TIMED_OUT:
+    is_only_held_up = {service.verdict for service in progress.unconverged} == {orch.ServiceConvergence.BLOCKED}
+    if is_only_held_up and any(service.is_stopped for service in progress.services):
+        advice = f"the deploy continues after `orch stack start {stack}`"
+    elif progress.outcome is orch.Outcome.TIMED_OUT:
         what += f" within {timeout_s:g} s"
         advice = f"the deploy continues; {advice}"
     elif progress.outcome is orch.Outcome.ROLLED_BACK:

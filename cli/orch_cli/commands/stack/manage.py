@@ -1,8 +1,9 @@
-"""``orch stack``: lists and removes stacks."""
+"""``orch stack``: lists, stops, starts and removes stacks."""
 
 from __future__ import annotations
 
 import argparse
+from functools import partial
 from typing import Final
 
 import orch
@@ -19,6 +20,13 @@ from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_proto.objects_pb2 import Stack
 from orch_support.text import natural_key
 
+
+def _state(stack: Stack) -> str:
+    if stack.pending_delete:
+        return "removing"
+    return "stopped" if stack.stopped_since_unix_ms else ""
+
+
 STACKS: Final = Listing[Stack](
     columns=(
         Column("Name", "NAME", lambda stack: stack.annotations.name),
@@ -30,7 +38,7 @@ STACKS: Final = Listing[Stack](
         Column("Version", "VERSION", lambda stack: str(stack.current.number)),
         Column("Updated", "UPDATED", lambda stack: format_ago(stack.current.deployed_at_unix_ms)),
         Column("Author", "AUTHOR", lambda stack: stack.current.author),
-        Column("State", "STATE", lambda stack: "removing" if stack.pending_delete else ""),
+        Column("State", "STATE", _state),
         Column("Team", "TEAM", lambda stack: stack.team),
     ),
 )
@@ -44,6 +52,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         stacks = await cluster.stacks.list()
     rows = sorted(STACKS.rows(stacks), key=lambda row: natural_key(row["Name"]))
     listing = STACKS.also_showing("Team") if any(stack.team for stack in stacks) else STACKS
+    if any(stack.stopped_since_unix_ms for stack in stacks):
+        listing = listing.also_showing("State")
     print_listing(listing, rows, arguments)
     return EXIT_OK
 
@@ -97,6 +107,39 @@ async def _run_services(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+# ---- stop, start -------------------------------------------------------------------------------------
+
+
+def _configure_hold(awaited: str, parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("stack", metavar="STACK")
+    parser.add_argument("services", metavar="SERVICE", nargs="*", help="default: all its services")
+    add_wait_options(parser, awaited)
+
+
+async def _run_stop(arguments: argparse.Namespace) -> int:
+    waiter = Waiter(arguments)
+    async with connect(arguments, waiter.on_notice) as cluster:
+        hold = await cluster.stacks.stop(arguments.stack, *arguments.services, wait=False)
+        for name in hold.services:
+            print(f"Stopping service {name}", flush=True)
+        return await _follow_hold(cluster, hold, waiter, "stop")
+
+
+async def _run_start(arguments: argparse.Namespace) -> int:
+    waiter = Waiter(arguments)
+    async with connect(arguments, waiter.on_notice) as cluster:
+        hold = await cluster.stacks.start(arguments.stack, *arguments.services, wait=False)
+        for name in hold.services:
+            print(f"Starting service {name}", flush=True)
+        return await _follow_hold(cluster, hold, waiter, "start")
+
+
+async def _follow_hold(cluster: orch.Client, hold: orch.StackHold, waiter: Waiter, noun: str) -> int:
+    name = hold.name
+    updates = cluster.stacks.follow_hold(hold, timeout_s=waiter.timeout_s)
+    return await waiter.wait(cluster, updates, f"the {noun} of the stack {name}", f"orch stack ps {name}", name)
+
+
 # ---- rm ----------------------------------------------------------------------------------------------
 
 
@@ -135,3 +178,5 @@ LS: Final = CommandHandler(add_list_options, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
+STOP: Final = CommandHandler(partial(_configure_hold, "the tasks to exit"), _run_stop)
+START: Final = CommandHandler(partial(_configure_hold, "the tasks to run"), _run_start)

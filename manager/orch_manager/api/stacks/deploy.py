@@ -45,7 +45,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.limits import stack_size_problems
 from orch_model.services import effects
-from orch_model.services.modes import is_job, is_scheduled, is_standalone
+from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import is_paused_by_failure, version_has_run
 from orch_model.services.revisions import has_fallback, is_waiting
@@ -146,6 +146,7 @@ class DeploymentPlanner:
         self._write_stack()
         # Added after the stack is written, because they must not create a version of it.
         self._result.updates += self._same_spec_updates
+        self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
         self._result.updates += move_entrances(self._reader, self._result.stack_id, written, self._now_ms)
         for item in (*self._result.creates, *self._result.updates):
@@ -168,6 +169,17 @@ class DeploymentPlanner:
                     note_restored_release(item, has_run=version_has_run(self._restored))
         if self._replaced:
             self._adopt_counts()
+
+    def _check_atomic_can_run(self) -> None:
+        """Refuses an atomic deploy that could only time out."""
+        if not self._request.atomic_timeout_ms:
+            return
+        for item in (*self._result.creates, *self._result.updates):
+            if isinstance(item, Service) and is_stopped(item) and item.outcome == RELEASE_OUTCOME_IN_PROGRESS:
+                why = f"{name_of(item)} is stopped, so an atomic deploy cannot tell whether it works"
+                raise FailedPrecondition(
+                    self._what, why, f"leave out --atomic, or run orch stack start {self._spec.name}"
+                )
 
     def _adopt_counts(self) -> None:
         """Makes the changed replica counts part of this release, so that its rollback restores the earlier ones."""
@@ -334,11 +346,21 @@ class DeploymentPlanner:
             rolls_with_pod=bool(partner_of(spec.task)),
             stack_id=self._result.stack_id,
             team=self._team,
+            stopped_since_unix_ms=self._inherited_stop_ms,
         )
         start_waiting(new, self._now_ms)
         self._result.creates.append(new)
         self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
+        if is_stopped(new):
+            self._result.changes[-1].remark = "stopped"
         return new
+
+    @cached_property
+    def _inherited_stop_ms(self) -> int:
+        """Since when new services are stopped, or 0. One may be a stopped service under another name."""
+        pruned = filter(self._is_pruned, self._undeclared())
+        since_ms = max((service.stopped_since_unix_ms for service in pruned), default=0)
+        return since_ms or (self._stack or Stack()).stopped_since_unix_ms
 
     @property
     def _is_retry(self) -> bool:
@@ -375,7 +397,7 @@ class DeploymentPlanner:
             # finish if it has had no trouble (`trial.cause`). One that still waits, has crashed or has no node is
             # marked as completed, so that it gets no further task.
             is_working = current.outcome == RELEASE_OUTCOME_IN_PROGRESS and not (
-                is_waiting(current) or current.trial.cause
+                is_waiting(current) or is_stopped(current) or current.trial.cause
             )
             if current.outcome != RELEASE_OUTCOME_SUCCEEDED and not is_working:
                 skip_run(edited, self._now_ms)

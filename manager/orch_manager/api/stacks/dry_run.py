@@ -26,7 +26,7 @@ from orch_model.network import features
 from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import current_run
-from orch_model.services.modes import Slot, is_job, slot_of
+from orch_model.services.modes import Slot, is_job, is_stopped, slot_of
 from orch_model.services.releases import PAUSED, effective_config, is_leaving
 from orch_proto.control_pb2 import LeavingTask, PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task, VolumeCopy
@@ -241,7 +241,7 @@ class DryRun:
         for service_id in service_ids:
             service = services[service_id]
             context = service_context(reader, _at_pace_of_pod(after, service), nodes_by_id, now_ms)
-            if service.pending_delete or service.is_skipped:
+            if service.pending_delete or service.is_skipped or is_stopped(service):
                 for task in context.tasks:
                     nodes.drop_task(task.id)
             else:

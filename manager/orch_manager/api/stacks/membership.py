@@ -15,6 +15,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.access.teams import describe_owner
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.limits import STACK_LABEL, stack_size_problems
+from orch_model.services.modes import is_standalone
 from orch_model.services.releases import ROLLBACK_STATES, is_in_release
 from orch_proto import defaults
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, Config, Login, Network, Secret, Service, Stack
@@ -75,6 +76,9 @@ class StackMembership:
                 what, why, f"leave out the label {NAMESPACE_LABEL}, or create a new object with it"
             )
         item.stack_id = self._open_stack(transaction, name, item.team, what) if name else ""
+        stack = transaction.get(Stack, item.stack_id)
+        if stack is not None and isinstance(item, Service) and not is_standalone(item):
+            item.stopped_since_unix_ms = stack.stopped_since_unix_ms
 
     def _open_stack(self, transaction: Transaction, name: str, team: str, what: str) -> str:
         stack = next(iter(transaction.find(Stack, name=name)), None)

@@ -15,6 +15,7 @@ from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.api.logins import check_logins
 from orch_manager.api.stacks.deploy import DeploymentPlanner
 from orch_manager.api.stacks.dry_run import DryRun
+from orch_manager.api.stacks.holds import write_hold
 from orch_manager.api.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.api.stacks.masking import masked
 from orch_manager.api.stacks.parts import Deployment
@@ -38,6 +39,8 @@ from orch_proto.control_pb2 import (
     ApplyStackRequest,
     ApplyStackResponse,
     ChangeKind,
+    HoldStackRequest,
+    HoldStackResponse,
     ObjectChange,
     PlacementPlan,
     PlanStackResponse,
@@ -156,6 +159,14 @@ class StackApi:
             grants=deployment.grants,
             restored_version=restored.number if restored else 0,
         )
+
+    async def hold(self, request: HoldStackRequest) -> HoldStackResponse:
+        """Stops or starts services of a stack. Raises like `write_hold`."""
+        action = f"{'stop' if request.stop else 'start'} stack {request.name}"
+        what = f"cannot {action}"
+        write = rechecked(request, partial(write_hold, request, what))
+        with translate_errors(what):
+            return await self._store.update(write, reason=action, in_thread=True)
 
     async def remove(self, request: RemoveStackRequest) -> RemoveStackResponse:
         """Marks a stack for removal. The control loops delete it after its last object.

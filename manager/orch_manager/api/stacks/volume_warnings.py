@@ -8,7 +8,7 @@ from orch_manager.authorization.ownership import is_name_visible
 from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, volume_sources
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.services.modes import desired_tasks, is_job
+from orch_model.services.modes import desired_tasks, is_dormant, is_job
 from orch_proto.objects_pb2 import Service, Stack, Volume, VolumeCopy
 from orch_proto.specs_pb2 import StackSpec
 from orch_support.text import did_you_mean
@@ -84,8 +84,8 @@ def two_writers(old: Service, created: Iterable[StoreObject]) -> Iterator[str]:
 
 
 def _written(service: Service) -> set[str]:
-    is_stopped = desired_tasks(service) == 0 and not service.idle_since_unix_ms  # a request wakes an idle one
-    if is_job(service) or is_stopped:
+    is_scaled_to_zero = desired_tasks(service) == 0 and not is_dormant(service)
+    if is_job(service) or is_scaled_to_zero:
         return set()
     task = service.spec.task
     return {mount.source for mount in task.container.mounts if not mount.read_only}.intersection(volume_sources(task))

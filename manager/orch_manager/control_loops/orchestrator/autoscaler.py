@@ -19,6 +19,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.autoscale import calm_period_ms, cpu_basis, set_autoscaled
+from orch_model.services.modes import desired_tasks
 from orch_model.services.releases import UNFINISHED
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -120,8 +121,7 @@ class Autoscaler:
 
 def _is_active(service: Service) -> bool:
     """Returns whether a service is autoscaled, and neither stopped, idle nor being removed."""
-    is_stopped = service.pending_delete or service.idle_since_unix_ms or not service.spec.mode.replicated.replicas
-    return service.spec.HasField("autoscale") and not is_stopped
+    return service.spec.HasField("autoscale") and bool(desired_tasks(service)) and not service.pending_delete
 
 
 def _doubt(service: Service, placed: list[Task]) -> str:

@@ -13,10 +13,11 @@ from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.releases import dependencies
 from orch_manager.releases.pods import pod_obstacle, waiting_together
+from orch_manager.releases.stops import with_start_checked
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import Slot, is_global, slot_of
+from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
 from orch_model.services.revisions import is_waiting
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import WAIT_REASON_START, Node, Service, Task
 
 
 class DependencyWaits:
@@ -59,11 +60,21 @@ class DependencyWaits:
     def check(self, transaction: Transaction, service: Service) -> None:
         """Updates or ends the wait of a service, and of its pod."""
         members = waiting_together(transaction, service)
+        find = partial(self._dependency, transaction)
+        if is_stopped(members[0]):
+            return
+        if members[0].wait.reason == WAIT_REASON_START:
+            edited = with_start_checked(transaction, members[0], find)
+            if edited != members[0]:
+                transaction.stage(edited)
+            if edited.wait.reason == WAIT_REASON_START or not is_waiting(edited):
+                return
+            members[0] = edited
         if dependencies.is_abandoned(members[0]):
             return
         found = sharers.missing_partner(transaction, members[0])
         if found is None:
-            found = pod_obstacle(transaction, members, partial(self._dependency, transaction))
+            found = pod_obstacle(transaction, members, find)
         for member in members:
             if found is None or found.message != member.wait.message:
                 transaction.stage(dependencies.with_obstacle(member, found, transaction.now_unix_ms))

@@ -32,7 +32,7 @@ from orch_manager.releases.revision_choice import is_held
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import JobSlot, SlotState, current_run
-from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone
+from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import is_pod_release, partner_of
 from orch_model.services.rebalance_moves import is_moving
 from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
@@ -44,7 +44,15 @@ from orch_proto.objects_pb2 import Service, Task
 #: The queued slots that the context has while no update is replacing them.
 _QUEUED_SHOWN: Final = 8
 #: The fields of a service that decide whether a slot is at rest.
-_BASIS: Final = ("spec", "spec_version", "update_status", "idle_since_unix_ms", "pending_delete", "is_skipped")
+_BASIS: Final = (
+    "spec",
+    "spec_version",
+    "update_status",
+    "idle_since_unix_ms",
+    "stopped_since_unix_ms",
+    "pending_delete",
+    "is_skipped",
+)
 
 _TasksOf = Callable[[Slot], Sequence[Task]]
 _Sample = dict[Slot, Sequence[Task]]
@@ -71,7 +79,7 @@ class _Group(enum.Enum):
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service's slots are independent of each other."""
-    if is_waiting(service) or service.is_skipped or stable_version.changes_nodes(service):
+    if is_waiting(service) or service.is_skipped or is_stopped(service) or stable_version.changes_nodes(service):
         return False
     if is_pod_release(service) and service.update_status.state in ROLLING:
         return False  # a sharer can fail a slot whose own task is at rest

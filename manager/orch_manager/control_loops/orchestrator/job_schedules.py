@@ -19,7 +19,7 @@ from orch_model.bounds.kinds import as_duration
 from orch_model.job_runs import active_run, set_result, utc_minute
 from orch_model.services.cron import NEVER_MS, due_times
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import is_suspended
+from orch_model.services.modes import is_stopped, is_suspended
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -30,8 +30,11 @@ from orch_proto.types_pb2 import OVERLAP_QUEUE, OVERLAP_REPLACE
 _MINUTE_MS: Final = 60_000
 
 
-def decide(context: ServiceContext, timers: Decisions) -> Service:
-    """Returns a copy of a scheduled job with its runs brought up to date, and adds its deadlines to `timers`."""
+def decide(context: ServiceContext, timers: Decisions, *, is_paused: bool = False) -> Service:
+    """Returns a copy of a scheduled job with its runs brought up to date, and adds its deadlines to `timers`.
+
+    While the cluster's schedules are paused after a restore, due times are skipped.
+    """
     service = copy_of(context.service)
     now_ms = context.now_ms
     status = service.job_status
@@ -46,6 +49,8 @@ def decide(context: ServiceContext, timers: Decisions) -> Service:
     if is_suspended(service):
         status.next_due_unix_ms = status.queued_due_unix_ms = 0
         return service
+    if is_paused:
+        status.queued_due_unix_ms = 0
     if status.queued_due_unix_ms and not active_run(service):
         start_run(service, now_ms, "the previous run has ended", status.queued_due_unix_ms)
         status.queued_due_unix_ms = 0
@@ -58,7 +63,10 @@ def decide(context: ServiceContext, timers: Decisions) -> Service:
         status.handled_until_unix_ms = max(changed_ms, status.handled_until_unix_ms)
         status.next_due_unix_ms = _next_due_ms(schedule, status.handled_until_unix_ms)
     if _after_outage(status.next_due_unix_ms, context) <= now_ms:
-        _handle_due_times(service, now_ms)
+        if is_paused:
+            _skip_due_times(service, now_ms)
+        else:
+            _handle_due_times(service, now_ms)
     timers.wake_at(_after_outage(status.next_due_unix_ms, context))
     if schedule.timeout_ms and active_run(service):
         timers.wake_at(_after_outage(status.last_execution_unix_ms + schedule.timeout_ms, context))
@@ -98,7 +106,8 @@ def _judge(service: Service, run: JobRun, context: ServiceContext) -> None:
     is_working = any(slot.state is SlotState.ACTIVE for slot in slots.values()) or any(jobs.due_slots(context, slots))
     timeout_ms = service.spec.schedule.timeout_ms
     if is_suspended(service):
-        _stop(service, run, now_ms, objects.RUN_OUTCOME_REPLACED, "the job was scaled to 0")
+        reason = "the job was stopped" if is_stopped(service) else "the job was scaled to 0"
+        _stop(service, run, now_ms, objects.RUN_OUTCOME_REPLACED, reason)
     elif not is_working and not _is_run_waiting(service):
         set_result(run, slots.values())
         _end(service, run, now_ms)
@@ -130,6 +139,16 @@ def _end(service: Service, run: JobRun, now_ms: int) -> None:
     status.last_success_unix_ms = now_ms
     if run.number > status.trouble_iteration:
         status.ClearField("trouble")
+
+
+def _skip_due_times(service: Service, now_ms: int) -> None:
+    status = service.job_status
+    schedule = service.spec.schedule
+    last_ms = _last_due_ms(schedule, status.next_due_unix_ms, now_ms)
+    reason = "schedules were paused until `orch backup resume`"
+    _pass_over(service, objects.RUN_OUTCOME_SKIPPED, status.next_due_unix_ms, last_ms, reason)
+    status.handled_until_unix_ms = last_ms
+    status.next_due_unix_ms = _next_due_ms(schedule, now_ms)
 
 
 def _handle_due_times(service: Service, now_ms: int) -> None:

@@ -15,6 +15,7 @@ from orch_manager.control_loops.orchestrator import (
     sharers,
     slots,
     standalone,
+    stopped,
     writes,
 )
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired
@@ -26,24 +27,31 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
 from orch_model.compatibility import is_converted
-from orch_model.services.modes import is_global, is_job, is_standalone
+from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import ROLLBACK_STATES, UNFINISHED
 from orch_model.services.revisions import is_waiting
 from orch_model.services.workloads import Workload, workload_of
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Service
+from orch_proto.objects_pb2 import WAIT_REASON_START, Service
 from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_COMPLETED
 
 #: How often an update is checked while it lacks only the nodes' reports of its last requests.
 _REPORT_CHECK_MS: Final = 250
+#: How often a start is checked while it waits. The failure of an indirect dependency does not queue it.
+_START_CHECK_MS: Final = 1000
 
 
 def reconcile(turn: Turn) -> None:
     """Brings a service's tasks closer to its spec, and judges the result."""
     _forget_routes(turn)
+    sharers.follow_stop(turn.transaction, turn.service)
     service = turn.service
+    if service.wait.reason == WAIT_REASON_START and not is_stopped(service):
+        turn.wake_at(turn.transaction.now_unix_ms + _START_CHECK_MS)
     if service.is_skipped:
         _reconcile_skipped(turn)
+    elif is_stopped(service) and not is_scheduled(service):  # a schedule ends its own run
+        turn.apply(stopped.decide(turn.context()))
     else:
         _RECONCILERS[workload_of(service)](turn)
         _record_completion(turn)
@@ -94,7 +102,8 @@ def _reconcile_job(turn: Turn) -> None:
 
 def _reconcile_scheduled_job(turn: Turn) -> None:
     timers = Decisions()
-    edited = job_schedules.decide(turn.context(), timers)
+    is_paused = bool(cluster_of(turn.transaction).backups_paused_since_unix_ms)
+    edited = job_schedules.decide(turn.context(), timers, is_paused=is_paused)
     turn.apply(timers)
     if edited == turn.service:
         _continue_run(turn)

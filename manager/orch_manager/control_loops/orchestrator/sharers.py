@@ -11,13 +11,14 @@ from orch_manager.control_loops.orchestrator.rolling_update import SetUpdateStat
 from orch_manager.releases.changes import with_new_spec
 from orch_manager.releases.dependencies import with_obstacle
 from orch_manager.releases.pods import is_given_up, rollout_members, with_rollout_of
+from orch_manager.releases.stops import as_started, as_stopped
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.pods import is_open, owner_task, partner_service
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import Slot, is_global, slot_of
+from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
 from orch_model.services.pods import keeps_partner, partner_of, pod_version
 from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
@@ -71,6 +72,15 @@ def missing_partner(reader: StoreReader, service: Service) -> Wait | None:
     else:
         return None
     return Wait(reason=WAIT_REASON_PARTNER, service=name, message=message)
+
+
+def follow_stop(transaction: Transaction, service: Service) -> None:
+    """Stops or starts a service that has joined a pod, because a pod runs only as a whole."""
+    partner = partner_service(transaction, service.spec)
+    if partner is None or is_stopped(partner) == is_stopped(service):
+        return
+    now_ms = transaction.now_unix_ms
+    transaction.stage(as_stopped(service, now_ms) if is_stopped(partner) else as_started(transaction, service, now_ms))
 
 
 def follow_count(transaction: Transaction, service: Service) -> None:

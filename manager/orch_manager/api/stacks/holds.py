@@ -1,0 +1,62 @@
+"""Stops and starts the services of a stack. `releases.stops` says what that does to each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from orch_manager.releases.stops import as_started, as_stopped
+from orch_manager.state.pods import running_members
+from orch_manager.state.queries import name_of
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import is_standalone, is_stopped
+from orch_proto.control_pb2 import HoldStackRequest, HoldStackResponse
+from orch_proto.objects_pb2 import Service, Stack
+from orch_rpc.errors import NotFound
+
+
+def write_hold(request: HoldStackRequest, what: str, transaction: Transaction) -> HoldStackResponse:
+    """Stops or starts the requested services. Repeating a request changes nothing.
+
+    Raises:
+        NotFound: the stack or one of the services does not exist.
+    """
+    stack = next(iter(transaction.find(Stack, name=request.name)), None)
+    if stack is None or stack.pending_delete:
+        raise NotFound(what, "there is no stack with this name", "list them with orch stack ls")
+    now_ms = transaction.now_unix_ms
+    response = HoldStackResponse(stack_id=stack.id)
+    for service in _selected(transaction, stack, request.services, what):
+        if request.stop and not is_stopped(service):
+            transaction.update(as_stopped(service, now_ms))
+        elif is_stopped(service) and not request.stop:
+            transaction.update(as_started(transaction, service, now_ms))
+        if request.stop or not service.is_retiring:  # the release that goes on may remove it
+            response.services.append(name_of(service))
+
+    edited = copy_of(stack)
+    if request.stop and not request.services:
+        edited.stopped_since_unix_ms = stack.stopped_since_unix_ms or now_ms
+    elif not any(map(is_stopped, _services(transaction, stack).values())):
+        edited.stopped_since_unix_ms = 0
+    if edited != stack:
+        transaction.update(edited)
+    return response
+
+
+def _services(reader: StoreReader, stack: Stack) -> dict[str, Service]:
+    found = reader.find(Service, stack_id=stack.id)
+    return {name_of(each): each for each in found if not each.pending_delete and not is_standalone(each)}
+
+
+def _selected(reader: StoreReader, stack: Stack, names: Sequence[str], what: str) -> list[Service]:
+    """Returns the named services with the other members of their pods. No name means all."""
+    services = _services(reader, stack)
+    selected = set() if names else set(services)
+    for name in names:
+        service = services.get(f"{name_of(stack)}_{name}") or services.get(name)
+        if service is None:
+            raise NotFound(what, f"it has no service {name}", f"list them with orch stack services {name_of(stack)}")
+        selected.update(map(name_of, running_members(reader, service)))
+    return [services[name] for name in sorted(selected & services.keys())]

@@ -1,0 +1,34 @@
+"""Decides about the tasks of a service that `orch stack stop` holds."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired
+from orch_manager.releases.completed_work import may_complete
+from orch_manager.state import task_states
+from orch_model.services.modes import is_job, slot_of
+
+_REASON: Final = "the service is stopped"
+
+
+def decide(context: ServiceContext) -> Decisions:
+    """Empties the slots that have a live task, as scaling to zero does, so that the start fills them again.
+
+    Other slots keep their history, which says that they have completed or failed for good. So do those of a job, whose
+    restart policy decides about an interrupted task.
+    """
+    service = context.service
+    decisions = Decisions()
+    emptied = set()
+    for task in filter(task_states.should_run, context.tasks):
+        has_just_completed = task.status.state == task_states.COMPLETE and may_complete(service)
+        if is_job(service) or has_just_completed:
+            decisions.stop(task, _REASON)
+        else:
+            emptied.add(slot_of(task))
+    # Live tasks come last. If the step is cut short, the next one finds their slots again.
+    for task in sorted(context.tasks, key=task_states.should_run):
+        if slot_of(task) in emptied and task.desired_state < task_states.REMOVE:
+            decisions.actions.append(SetDesired(task, task_states.REMOVE, _REASON))
+    return decisions

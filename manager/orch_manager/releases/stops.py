@@ -1,0 +1,115 @@
+"""What `orch stack stop` and `start` do to a service's release.
+
+A stopped service accepts changes, but its wait, its rollout and its verdict stand still. So nothing succeeds without
+having run. After the start, no revision gets a task while a dependency is on its way: the stable one would meet a
+migration that was deployed meanwhile. If the dependency fails, the stable revision serves as in any other release.
+"""
+
+from __future__ import annotations
+
+from orch_manager.releases.completed_work import may_complete
+from orch_manager.releases.dependencies import UNCHECKED, ServiceLookup, is_abandoned, unmet_condition
+from orch_manager.releases.pods import pod_obstacle, waiting_together
+from orch_manager.releases.service_outcomes import only_needs_time
+from orch_manager.state import task_states
+from orch_manager.state.pods import pod_services
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_model.services.canary import has_canary
+from orch_model.services.modes import is_job, is_scheduled, is_stopped
+from orch_model.services.pods import partner_of
+from orch_model.services.revisions import is_stable, is_waiting
+from orch_model.services.verdict import start_trial_of_count
+from orch_proto.objects_pb2 import (
+    RELEASE_OUTCOME_IN_PROGRESS,
+    WAIT_REASON_CONDITION,
+    WAIT_REASON_START,
+    WAIT_REASON_STOPPED_SERVICE,
+    WAIT_REASON_UNCHECKED,
+    Service,
+    Task,
+)
+from orch_proto.types_pb2 import CANARY_STAGE_STARTING, UPDATE_STATE_UPDATING
+
+
+def as_stopped(service: Service, now_ms: int) -> Service:
+    """Returns a copy of a service that is held at zero tasks."""
+    edited = copy_of(service)
+    edited.stopped_since_unix_ms = now_ms
+    edited.idle_since_unix_ms = 0
+    if edited.HasField("autoscale"):
+        edited.autoscale.short_since_unix_ms = 0
+    return edited
+
+
+def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
+    """Returns a copy of a stopped service that runs again. The time of the stop counts towards no deadline."""
+    edited = copy_of(service)
+    edited.stopped_since_unix_ms = 0
+    if service.wait.reason == WAIT_REASON_STOPPED_SERVICE:  # its dependents must not copy an outdated reason
+        edited.wait.reason = WAIT_REASON_UNCHECKED
+        edited.wait.message = UNCHECKED
+    if is_job(service) or service.is_skipped:
+        return edited
+    start_trial_of_count(edited, now_ms)
+    edited.ClearField("global_nodes")
+    if service.update_status.state == UPDATE_STATE_UPDATING:
+        edited.update_status.started_at_unix_ms = now_ms
+        if has_canary(service):
+            edited.update_status.canary = CANARY_STAGE_STARTING
+    # A sharer follows its partner, and a rollout that has begun does not wait again.
+    may_wait = not partner_of(service.spec.task) and (is_stable(service) or is_waiting(service))
+    if may_wait and any(member.spec.depends_on for member in pod_services(reader, service)):
+        edited.wait.reason = WAIT_REASON_START
+        edited.wait.message = UNCHECKED
+        edited.wait.since_unix_ms = service.wait.since_unix_ms or now_ms
+    return edited
+
+
+def with_start_checked(reader: StoreReader, service: Service, find: ServiceLookup) -> Service:
+    """Returns a copy of a service whose start names what it waits for, or waits no longer."""
+    edited = copy_of(service)
+    dependencies = (each for member in pod_services(reader, service) for each in member.spec.depends_on)
+    for dependency in dependencies:
+        found = find(dependency.service)
+        if found is None:
+            continue
+        other, slots = found
+        unmet = unmet_condition(dependency, other, slots)
+        if unmet and _is_on_its_way(reader, other, service, find):
+            edited.wait.service = unmet.service
+            edited.wait.message = unmet.message
+            return edited
+    if is_stable(service):
+        edited.ClearField("wait")
+    else:  # its candidate goes on waiting
+        edited.wait.reason = WAIT_REASON_UNCHECKED
+        edited.wait.message = UNCHECKED
+    return edited
+
+
+def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find: ServiceLookup) -> bool:
+    """Returns whether a dependency only needs time, or waits for a chain of services whose last one does."""
+    seen = {dependent.id}  # the members of a pod can close a cycle
+    while other.id not in seen:
+        seen.add(other.id)
+        if is_stopped(other) or is_scheduled(other) or is_abandoned(other) or partner_of(other.spec.task):
+            return False
+        if not is_waiting(other):
+            return _is_working(reader, other) and only_needs_time(reader, other)
+        wait = pod_obstacle(reader, waiting_together(reader, other), find)
+        if wait is None:
+            return not other.fault
+        found = find(wait.service)
+        if found is None or wait.reason != WAIT_REASON_CONDITION:
+            return False
+        other, _ = found
+    return False
+
+
+def _is_working(reader: StoreReader, service: Service) -> bool:
+    if service.outcome == RELEASE_OUTCOME_IN_PROGRESS:
+        return True
+    # A long one-shot task passes for a server before it completes.
+    live = list(filter(task_states.should_run, reader.find(Task, service_id=service.id)))
+    return may_complete(service) and bool(live) and all(map(task_states.is_serving, live))

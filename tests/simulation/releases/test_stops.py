@@ -1,0 +1,125 @@
+"""`orch stack stop` holds whatever happens, and the start goes on from there. `Maintain` checks that nothing runs."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, replace
+
+import pytest
+
+import orch
+from orch_manager.store.transaction import Transaction
+from orch_proto.objects_pb2 import RUN_OUTCOME_SKIPPED, Cluster, Service
+from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
+from simulation.releases import operations as ops
+from simulation.releases.operations import Deploy, Maintain
+from simulation.releases.oracle import Story
+from simulation.releases.player import play
+from simulation.releases.stacks import Shape, load
+from simulation.releases.world import World
+
+pytestmark = pytest.mark.promise
+
+SHAPES = [
+    Shape(replicas=1, order="stop-first", volume=True, migration="job", schedule=True),
+    Shape(replicas="global", migration="one-shot", port=True),
+    Shape(route=True, idle=True, autoscale=True, pod=True, migration="job"),
+]
+
+
+def started(story: Story, role: str) -> set[int]:
+    return {each.release for each in story.started if each.role == role}
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.parametrize("meanwhile", [ops.Visit(100), ops.ChangeLeader()], ids=str)
+def test_a_start_brings_back_what_ran(shape: Shape, meanwhile: ops.Operation) -> None:
+    """A migration that has completed does not run again."""
+    story = play(shape, Deploy(), Maintain(meanwhile))
+    assert story.last.result.text.endswith("start: done")
+    assert (started(story, "site"), started(story, "migration")) == ({1}, set())
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.parametrize(("migration", "release"), [("completes", 2), ("fails", 1)])
+def test_a_deploy_during_a_stop_is_released_by_the_start(shape: Shape, migration: str, release: int) -> None:
+    """The old version starts only if the migration fails. That of an idle service bridges its updates."""
+    story = play(replace(shape, idle=False), Deploy(), Maintain(Deploy(migration=migration)))
+    assert (started(story, "site"), started(story, "migration")) == ({release}, {2})
+    assert story.last.result.text.endswith("start: done" if release == 2 else "start: failed"), story.last.result.text
+
+
+def test_a_revision_that_never_ran_is_not_stable() -> None:
+    story = play(Shape(failure_action="rollback"), Deploy(), Maintain(Deploy("crashes")))
+    assert [each.release for each in story.now.of("site")] == [1, 1]
+
+
+def test_a_long_stop_fails_no_update_and_promotes_no_canary() -> None:
+    story = play(Shape(canary=True, route=True), Deploy(), Deploy(), Maintain(ops.Wait(660)))
+    assert sorted(each.release for each in story.now.of("site")) == [1, 2]
+    assert story.now.history[2] == "canary"
+
+
+@pytest.mark.parametrize("only_site", [False, True])
+def test_a_renamed_service_stays_stopped(*, only_site: bool) -> None:
+    story = play(Shape(route=True, pod=True), Deploy(), Maintain(Deploy(rename=True), only_site=only_site))
+    assert "(stopped)" in story.last.result.text
+    assert story.last.result.text.endswith("start: done")
+
+
+@pytest.mark.parametrize("operation", [Deploy(atomic=True), ops.RunJob()], ids=str)
+def test_what_needs_tasks_is_refused(operation: ops.Operation) -> None:
+    result = play(Shape(schedule=True), Deploy(), Maintain(operation)).last.result
+    assert result.status == "refused"
+    assert "orch stack start shop" in result.text
+
+
+class DeployBehindStoppedMigration(ops.Operation):
+    async def run(self, world: World) -> None:
+        with pytest.raises(orch.NotFound, match="no service typo"):
+            await world.api.stacks.stop("shop", "web", "typo")
+        await world.api.stacks.stop("shop", "migrate")
+        result = await Deploy().run(world)
+        assert result.status == "failed"
+        assert "waits for shop_migrate, which is stopped" in result.text
+        assert {each.release for each in world.processes.values()} == {1}
+        await world.api.stacks.start("shop", "shop_migrate")
+
+
+@pytest.mark.parametrize("shape", SHAPES[:2], ids=str)
+def test_a_stopped_migration_is_not_skipped(shape: Shape) -> None:
+    story = play(shape, Deploy(), DeployBehindStoppedMigration())
+    assert started(story, "site") == started(story, "migration") == {2}
+
+
+@dataclass(frozen=True)
+class RestSchedule(ops.Operation):
+    after_restore: bool = False
+
+    async def _hold(self, world: World, *, is_held: bool) -> None:
+        def pause(transaction: Transaction) -> None:
+            cluster = transaction.edit(Cluster, "cluster")
+            cluster.backups_paused_since_unix_ms = int(is_held)
+            transaction.update(cluster)
+
+        if self.after_restore:
+            await world.store.update(pause, reason="test")
+        else:
+            await (world.api.stacks.stop if is_held else world.api.stacks.start)("shop", "report")
+
+    async def run(self, world: World) -> None:
+        await self._hold(world, is_held=True)
+        stack = load(world.shape, world.file)
+        next(each for each in stack.spec.services if each.HasField("schedule")).schedule.cron = "* * * * *"
+        await world.api.stacks.wait_converged(await world.api.stacks.deploy(stack))
+        await asyncio.sleep(200)
+        assert not world.facts.started
+        await self._hold(world, is_held=False)
+        await asyncio.sleep(60)
+        runs = world.store.find(Service, name="shop_report")[0].job_status.runs
+        assert [run.number for run in runs if run.outcome != RUN_OUTCOME_SKIPPED] == [1]
+
+
+@pytest.mark.parametrize("after_restore", [False, True])
+def test_a_schedule_rests_and_makes_up_for_nothing(*, after_restore: bool) -> None:
+    assert not play(Shape(schedule=True), Deploy(), RestSchedule(after_restore)).now.problems
