@@ -164,6 +164,8 @@ class SimulatedAgent:
             response.volume_list.CopyFrom(self.volumes)
         elif call.HasField("volume_create"):
             response.volume_create.name = call.volume_create.name
+        elif call.HasField("volume_remove"):
+            response.volume_remove.SetInParent()
         elif call.HasField("volume_supersede"):
             note = call.volume_supersede
             volume = next(v for v in self.volumes.volumes if v.name == note.name)

@@ -111,6 +111,7 @@ def test_no_line_is_lost_or_repeated_in_outages(sign_in: SignIn, nodes: Playgrou
     volumes.go("volumes")
     copy = volumes.role("row").filter(has_text="shop_data")
     expect(copy).to_contain_text("current")
+    expect(copy).to_contain_text("no backup")
 
     def expect_all_lines() -> None:
         newest = nodes.orch("logs", "--raw", "--tail=1", "shop_count").stdout.strip()

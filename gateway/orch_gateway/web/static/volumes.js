@@ -52,7 +52,7 @@ function Copy({ copy, size, isFirst }) {
     <td><${NodeLink} id=${named(nodes, copy.node)?.id ?? copy.node} /></td>
     <td>${copy.state !== "-" && html`<${Dot} look=${LOOKS[copy.state] ?? "idle"} label="" />${copy.state}`}</td>
     <td class="num">${Number.isFinite(size) ? bytes(size) : html`<span class="dim">–</span>`}</td>
-    <td>${copy.backup ? html`<${Age} at=${copy.backup} /> ago` : html`<span class="dim">none</span>`}</td>
+    <td>${copy.backup ? html`<${Age} at=${copy.backup} /> ago` : html`<span class="dim">no backup</span>`}</td>
     <td><${Users} users=${copy.users} /></td>
     <td class="note">${advice}${command && isSafeInShell && html` <code>${command}</code>`}</td>
   </tr>`;
