@@ -373,6 +373,10 @@ class BackupCall(_message.Message):
         """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left."""
         STEP_CHECK: BackupCall._Step.ValueType  # 8
         """Reads and verifies everything."""
+        STEP_CREATE_MARKER: BackupCall._Step.ValueType  # 20
+        """These test a directory target with the empty file `marker`, and need no repository."""
+        STEP_FIND_MARKER: BackupCall._Step.ValueType  # 21
+        STEP_REMOVE_MARKER: BackupCall._Step.ValueType  # 22
 
     class Step(_Step, metaclass=_StepEnumTypeWrapper): ...
     STEP_UNSPECIFIED: BackupCall.Step.ValueType  # 0
@@ -392,6 +396,10 @@ class BackupCall(_message.Message):
     """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left."""
     STEP_CHECK: BackupCall.Step.ValueType  # 8
     """Reads and verifies everything."""
+    STEP_CREATE_MARKER: BackupCall.Step.ValueType  # 20
+    """These test a directory target with the empty file `marker`, and need no repository."""
+    STEP_FIND_MARKER: BackupCall.Step.ValueType  # 21
+    STEP_REMOVE_MARKER: BackupCall.Step.ValueType  # 22
 
     STEP_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
@@ -401,10 +409,12 @@ class BackupCall(_message.Message):
     BACKUP_IDS_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
+    MARKER_FIELD_NUMBER: _builtins.int
     step: Global___BackupCall.Step.ValueType
     max_pause_ms: _builtins.int
     prune: _builtins.bool
     """After forgetting, free the space."""
+    marker: _builtins.str
     @_builtins.property
     def target(self) -> Global___BackupTarget: ...
     @_builtins.property
@@ -430,10 +440,11 @@ class BackupCall(_message.Message):
         backup_ids: _abc.Iterable[_builtins.str] | None = ...,
         keep: Global___Retention | None = ...,
         prune: _builtins.bool = ...,
+        marker: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "keep", b"keep", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_ids", b"backup_ids", "description", b"description", "keep", b"keep", "max_pause_ms", b"max_pause_ms", "prune", b"prune", "repositories", b"repositories", "step", b"step", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_ids", b"backup_ids", "description", b"description", "keep", b"keep", "marker", b"marker", "max_pause_ms", b"max_pause_ms", "prune", b"prune", "repositories", b"repositories", "step", b"step", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+from orch_agent.backups.markers import MARKER_STEPS, serve_marker
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.restic import memory_file
 from orch_agent.backups.state import append_to_state
@@ -68,6 +69,9 @@ class BackupCalls:
         """Runs a step until it ends or the leader hangs up, and sends its result or error."""
         result = RelayResult()
         async with answering(client, result) as frames:
+            if call.step in MARKER_STEPS:
+                await serve_marker(call)
+                return
             step = _Step(call)
             with memory_file() as state:  # it has the CA's key
                 if call.step == BackupCall.STEP_SAVE_STATE:

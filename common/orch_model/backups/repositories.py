@@ -22,6 +22,12 @@ def volume_of(repository: str) -> str:
     return repository.removeprefix(_VOLUMES) if repository.startswith(_VOLUMES) else ""
 
 
+def subject_of(repository: str) -> str:
+    """Returns what a repository holds, for a message: "volume shop_data", "the state" or "the images"."""
+    volume = volume_of(repository)
+    return f"volume {volume}" if volume else f"the {repository}"
+
+
 def unlocked(repository: str, recovery_key: str) -> Repository:
     """Returns a repository with its password. That of a volume reveals neither the key nor any other password."""
     if repository == STATE:

@@ -112,6 +112,33 @@ groups:
         annotations:
           summary: "A run of {{ $labels.service }} has failed or was missed"
           action: "Read orch job history {{ $labels.service }}, then run it again: orch job run {{ $labels.service }}"
+      - alert: OrchBackupFailed
+        expr: max by (repository) (orch_backup_failed) > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: "The backup of {{ $labels.repository }} has failed"
+          action: "Find the cause with orch status, then run orch backup run"
+      - alert: OrchBackupOverdue
+        expr: max by (repository) (orch_backup_overdue) > 0 unless max by (repository) (orch_backup_failed) > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: "The backup of {{ $labels.repository }} is overdue"
+          action: "Run orch backup run, and see what holds it up"
+      - alert: OrchBackupDamaged
+        expr: max by (repository) (orch_backup_damaged) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The backups of {{ $labels.repository }} are damaged"
+          action: "Follow the advice of orch status, then run orch backup check"
+      - alert: OrchBackupsPaused
+        expr: max(orch_backups_paused) > 0
+        for: 1h
+        labels: {severity: page}
+        annotations:
+          summary: "Backups and scheduled jobs are paused"
+          action: "Unless this is a rehearsal, run orch backup resume"
       - alert: OrchServiceCrashLoop
         expr: orch:service_task_failures:rate10m > 5
         labels: {severity: page}

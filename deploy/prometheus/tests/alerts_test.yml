@@ -152,3 +152,48 @@ tests:
       - expr: count(ALERTS{alertname=~"OrchServiceCrashLoop|OrchContainerOutOfMemory"})
         eval_time: 7m
         exp_samples: []
+  - name: backups that fail, are overdue, damaged or paused raise one alert each
+    interval: 30s
+    input_series:
+      - series: 'orch_backup_failed{repository="volumes/failed"}'
+        values: "1x130"
+      - series: 'orch_backup_overdue{repository="volumes/failed"}'
+        values: "1x130"
+      - series: 'orch_backup_failed{repository="volumes/overdue"}'
+        values: "0x130"
+      - series: 'orch_backup_overdue{repository="volumes/overdue"}'
+        values: "1x130"
+      - series: 'orch_backup_damaged{repository="volumes/damaged"}'
+        values: "1x130"
+      - series: 'orch_backups_paused'
+        values: "1x130"
+    alert_rule_test:
+      - {eval_time: 3m, alertname: OrchBackupFailed, exp_alerts: []}
+      - eval_time: 62m
+        alertname: OrchBackupFailed
+        exp_alerts:
+          - exp_labels: {severity: page, repository: volumes/failed}
+            exp_annotations:
+              summary: "The backup of volumes/failed has failed"
+              action: "Find the cause with orch status, then run orch backup run"
+      - eval_time: 62m
+        alertname: OrchBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: page, repository: volumes/overdue}
+            exp_annotations:
+              summary: "The backup of volumes/overdue is overdue"
+              action: "Run orch backup run, and see what holds it up"
+      - eval_time: 62m
+        alertname: OrchBackupDamaged
+        exp_alerts:
+          - exp_labels: {severity: page, repository: volumes/damaged}
+            exp_annotations:
+              summary: "The backups of volumes/damaged are damaged"
+              action: "Follow the advice of orch status, then run orch backup check"
+      - eval_time: 62m
+        alertname: OrchBackupsPaused
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: "Backups and scheduled jobs are paused"
+              action: "Unless this is a rehearsal, run orch backup resume"

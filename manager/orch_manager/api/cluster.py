@@ -15,6 +15,7 @@ from typing import Final
 from orch_consensus.engine import Suffrage
 from orch_consensus.errors import DatastoreFull
 from orch_manager.api import datastore_health
+from orch_manager.api.backups import troubled_records
 from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_name_visible, is_visible
 from orch_manager.clock import Clock
@@ -49,6 +50,7 @@ _FAULT_WARNINGS: Final = 10
 _LEFT_BEHIND_VOLUMES: Final = 100
 _UNCOPIED_IMAGES: Final = 20
 _UPGRADE_FINDINGS: Final = 50
+_TROUBLED_BACKUPS: Final = 100
 
 
 class ClusterApi:
@@ -228,6 +230,7 @@ class ClusterApi:
             copy.state = known_state(copy)
         volumes = sorted({copy.volume for copy in response.left_behind_volumes})
         response.volumes_without_usable_copy.extend(name for name in volumes if not has_usable_copy(self._store, name))
+        response.troubled_backups.extend(troubled_records(self._store, self._clock.unix_ms())[:_TROUBLED_BACKUPS])
         for node in nodes:
             if problems := node_problems(node):
                 response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from orch_consensus.errors import DatastoreFull
+from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.listing import Lister
 from orch_manager.api.logins import list_logins, remove_login, set_login
@@ -33,6 +34,7 @@ from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.route_certificates.issuer import Issuer
 from orch_manager.state.autolock import change_key, current_key, format_key
+from orch_manager.state.backups import settings_of
 from orch_manager.state.logins import add_credentials
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.task_states import last_placed
@@ -42,6 +44,7 @@ from orch_manager.teams.calls import list_teams, remove_team, set_team
 from orch_model.ingress.entrances import held_routes
 from orch_model.nodes import REPEATABLE_CALLS
 from orch_model.services.modes import is_standalone
+from orch_proto import backups_pb2
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
@@ -55,6 +58,7 @@ from orch_rpc.errors import Denial
 
 _Context = Any
 _Destinations = control.DestinationsResponse
+_Target = backups_pb2.BackupTargetResponse
 
 
 class ControlService(ControlServicer):
@@ -76,6 +80,7 @@ class ControlService(ControlServicer):
         destinations: handles the destinations of notifications.
         traffic: the requests that nodes have reported.
         issuer: obtains the certificates of routes.
+        backups: handles backups and their target.
     """
 
     def __init__(
@@ -96,6 +101,7 @@ class ControlService(ControlServicer):
         destinations: DestinationApi,
         traffic: TrafficTable,
         issuer: Issuer,
+        backups: BackupApi,
     ) -> None:
         self._store = store
         self._lister = lister
@@ -112,6 +118,7 @@ class ControlService(ControlServicer):
         self._destinations = destinations
         self._traffic = traffic
         self._issuer = issuer
+        self._backups = backups
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
@@ -349,6 +356,45 @@ class ControlService(ControlServicer):
         """Sends a test message."""
         await self._barrier(stale=is_stale(context))
         return _Destinations(destinations=await self._destinations.test(request.name))
+
+    # ---- backups -------------------------------------------------------------------------------------
+
+    async def SetBackupTarget(self, request: backups_pb2.SetBackupTargetRequest, context: _Context) -> _Target:
+        """Sets or removes the target."""
+        del context
+        return await self._backups.target.set(request)
+
+    async def GetBackupTarget(self, request: backups_pb2.GetBackupTargetRequest, context: _Context) -> _Target:
+        """Returns the target. With a stale read, the last manager that runs can still tell the key."""
+        await self._barrier(stale=is_stale(context))
+        settings = settings_of(self._store) or backups_pb2.BackupSettings()
+        return _Target(url=settings.target.url, recovery_key=settings.recovery_key if request.with_key else "")
+
+    async def ListBackups(
+        self, request: backups_pb2.ListBackupsRequest, context: _Context
+    ) -> backups_pb2.ListBackupsResponse:
+        """Lists the records, or one repository's backups."""
+        del context
+        return await self._backups.list_backups(request.repository)
+
+    async def RunBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Backs up now."""
+        del context
+        async for output in self._backups.run(request):
+            yield output
+
+    async def CheckBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Verifies repositories."""
+        del context
+        async for output in self._backups.check(request):
+            yield output
+
+    async def ResumeBackups(
+        self, request: backups_pb2.ResumeBackupsRequest, context: _Context
+    ) -> backups_pb2.ResumeBackupsResponse:
+        """Ends the pause after a restore."""
+        del context
+        return backups_pb2.ResumeBackupsResponse(was_paused=await self._backups.target.resume(force=request.force))
 
     # ---- nodes ---------------------------------------------------------------------------------------
 

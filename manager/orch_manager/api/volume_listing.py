@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import UNUSED, actual_state, copy_on, replica_names
 from orch_manager.store.tables import StoreReader
+from orch_model.backups.repositories import repository_of
 from orch_model.volumes.drivers import LOCAL, redact
+from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
@@ -19,6 +22,9 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
         redact(volume.options)
     copy = copy_on(reader, volume.name, node_id) or VolumeCopy()
     volume.state = actual_state(reader, node_id, volume)
+    backups = reader.get(BackupRecord, repository_of(volume.name))
+    is_owned = backups is not None and backups.last.team == owner_by_name(reader, Volume, volume.name)
+    volume.last_backup_unix_ms = backups.last.time_unix_ms if backups and is_owned else 0
     volume.is_held = copy.HasField("hold")
     volume.replicas[:] = replica_names(copy.replicas)
     live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]

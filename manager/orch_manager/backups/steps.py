@@ -15,7 +15,7 @@ from orch_model.backups.repositories import unlocked
 from orch_model.compatibility import BACKUPS_PROTOCOL_VERSION, UPGRADE_ADVICE, is_older_than
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupSettings, SavedBackup
-from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput, RelayResult
+from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
 from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import FailedPrecondition, ResourceExhausted, Unavailable, from_call_error
 
@@ -95,24 +95,19 @@ class BackupSteps:
         self, what: str, node_id: str, call: BackupCall, report: Reporter = report_nothing, data: bytes = b""
     ) -> list[SavedBackup]:
         """Runs a step, and returns the backups in its result. `data` is what STEP_SAVE_STATE saves."""
-        result = await self.relay(what, node_id, RelayCall(backup=call), report, data)
-        return list(result.backups)
-
-    async def relay(self, what: str, node_id: str, call: RelayCall, report: Reporter, data: bytes = b"") -> RelayResult:
-        """Runs any relayed call to its end. Cancelling this ends the call on the node."""
         while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
             await asyncio.sleep(_POLL_S)
         require_backup_support(self._store, what, node_id)
         name = node_name(self._store, node_id)
         try:
-            async with self._broker.open(node_id, call) as relay:
+            async with self._broker.open(node_id, RelayCall(backup=call)) as relay:
                 last = await _follow(relay, report, data)
         except (Unavailable, ResourceExhausted) as error:
             raise StepFailed(what, f"cannot reach node {name}: {error.why}", error.advice) from error
         except TimeoutError as error:
             raise StepFailed(what, f"node {name} has stopped answering", "check its disk and its log") from error
         if last.HasField("result"):
-            return last.result
+            return list(last.result.backups)
         raise _failure(what, name, last.error)
 
 

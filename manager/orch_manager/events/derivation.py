@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from orch_manager.events.backups import backup_events
 from orch_manager.events.swarm import swarm_events
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
@@ -125,6 +126,7 @@ class EventDeriver:
             for change in stacks_first:
                 try:
                     events += self._events_of(transaction, change)
+                    events += backup_events(self._cluster, transaction, change)
                 except Exception as error:  # every manager would fail on the same object
                     _log.exception("event.dropped", error)
             self.advance([(transaction, [change for change in others if change.new is None])])

@@ -23,11 +23,13 @@ from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
+from orch_model.status.backup_problems import is_overdue
+from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
@@ -313,7 +315,14 @@ class ObjectCollector:
 
     def collect(self) -> list[Metric]:
         """Returns all metric families."""
-        return [*self._nodes(), *self._tasks(), *self._services(), *self._certificates(), self._faulted()]
+        return [
+            *self._nodes(),
+            *self._tasks(),
+            *self._services(),
+            *self._certificates(),
+            *self._backups(),
+            self._faulted(),
+        ]
 
     def _nodes(self) -> Iterator[Metric]:
         each = GaugeMetricFamily("orch_node_state", "1 for the state a node is in.", labels=["node", "state"])
@@ -417,6 +426,27 @@ class ObjectCollector:
                 expiry.add_metric(labels, status.not_after_unix_ms / 1000)
                 failing.add_metric(labels, bool(status.error))
         yield from (start, expiry, failing)
+
+    def _backups(self) -> Iterator[Metric]:
+        def gauge(name: str, text: str) -> GaugeMetricFamily:
+            return GaugeMetricFamily(f"orch_backup_{name}", text, labels=["repository"])
+
+        success = gauge("last_success_timestamp_seconds", "The time of the data in the last backup, or 0.")
+        size = gauge("size_bytes", "The apparent size of the last backup.")
+        pause = gauge("pause_seconds", "How long the last backup froze the volume's users.")
+        failed = gauge("failed", "1 from a failed backup until the next success.")
+        overdue = gauge("overdue", "1 while the last backup is twice as old as its schedule promises.")
+        damaged = gauge("damaged", "1 from a check that found damage until one that finds none.")
+        for record in self._store.all(BackupRecord):
+            success.add_metric([record.id], record.last.time_unix_ms / 1000)
+            size.add_metric([record.id], record.last.size_bytes)
+            pause.add_metric([record.id], record.last.pause_ms / 1000)
+            failed.add_metric([record.id], record.HasField("failure"))
+            overdue.add_metric([record.id], is_overdue(record, self._clock.unix_ms()))
+            damaged.add_metric([record.id], record.HasField("damage"))
+        yield from (success, size, pause, failed, overdue, damaged)
+        is_paused = bool(cluster_of(self._store).backups_paused_since_unix_ms)
+        yield GaugeMetricFamily("orch_backups_paused", "1 until `orch backup resume` after a restore.", value=is_paused)
 
     def _faulted(self) -> Metric:
         family = GaugeMetricFamily(

@@ -76,6 +76,16 @@ class ImageCopies:
             for image_id in list(self._due_s):
                 self._forget(image_id)
 
+    async def bring(self, node_id: str, image_id: str, name: str) -> None:
+        """Has a node fetch an image, unless it has it.
+
+        Raises:
+            OrchError: the node is unreachable, or no other can supply the image.
+        """
+        result = await self._calls.ask(node_id, NodeCall(image_inspect=ImageInspectCall(reference=image_id)))
+        if result.image_inspect.image.id != image_id:
+            await self._fetch(node_id, image_id, name)
+
     async def _check_all(self) -> None:
         names: dict[str, str] = {}
         if len(self._store.all(Node)) >= _COPIES:
@@ -102,7 +112,7 @@ class ImageCopies:
             source = holders[0]
             for target in _targets(self._calls.ready_nodes(), source):
                 try:
-                    await self._fetch(target, image_id, name)
+                    await self._fetch(target.id, image_id, name)
                 except OrchError as error:
                     _log.warning("image.copy_failed", image=name, node=target.id, error=error)
                     why = f"{target.description.hostname} could not take a copy: {error.why or error.what}"
@@ -132,12 +142,12 @@ class ImageCopies:
                 break
         return [node for node in nodes if node.id in found][:_COPIES]
 
-    async def _fetch(self, node: Node, image_id: str, name: str) -> None:
+    async def _fetch(self, node_id: str, image_id: str, name: str) -> None:
         what = f"cannot copy the image {name}"
         call = RelayCall(image_fetch=ImageFetchCall(reference=name, image_id=image_id, keeps_names=True))
         try:
-            with self._permits.permitting(node.id, call):
-                async with asyncio.timeout(_FETCH_TIMEOUT_S), self._broker.open(node.id, call) as relay:
+            with self._permits.permitting(node_id, call):
+                async with asyncio.timeout(_FETCH_TIMEOUT_S), self._broker.open(node_id, call) as relay:
                     async for output in relay.outputs():
                         if output.HasField("error"):
                             raise from_call_error(output.error.code, output.error.message)

@@ -16,6 +16,7 @@ from orch_consensus.engine import ConsensusEngine
 from orch_consensus.errors import ConsensusError
 from orch_consensus.replaceable import ReplaceableEngine
 from orch_manager import engines
+from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.listing import Lister
 from orch_manager.api.nodes import NodeRules
@@ -32,6 +33,9 @@ from orch_manager.api.volume_transfers.service import VolumeTransferApi
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
+from orch_manager.backups.operations import BackupOperations
+from orch_manager.backups.runner import BackupRunner
+from orch_manager.backups.steps import BackupSteps
 from orch_manager.ca.revocation import CertificateCheck
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
@@ -203,6 +207,9 @@ class Manager:
         self.issuer = Issuer(self.store, self.metrics, self._clock, options.acme_directory)
         self._converter = Converter(self.store, options.node_id)
         stacks = StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids)
+        backup_steps = BackupSteps(self.store, broker, options.node_id)
+        backup_operations = BackupOperations(self.store, backup_steps, image_copies, cluster.backup, self._clock)
+        backup_runner = BackupRunner(self.store, backup_operations, self._clock)
         self.leader_services = LeaderServices(
             self.store,
             self.registry,
@@ -215,6 +222,7 @@ class Manager:
                 "volume-holds": transfers.holds.release_abandoned,
                 "volume-inventory": inventory.run,
                 "image-copies": image_copies.run,
+                "backups": backup_runner.run,
                 "notifications": self.notifier.run,
                 "certificates": self.issuer.run,
                 "atomic-releases": AtomicRollbacks(self.store, stacks, self._clock).run,
@@ -242,6 +250,7 @@ class Manager:
             destinations=DestinationApi(self.store, self.notifier, self._ids),
             traffic=self.registry.traffic,
             issuer=self.issuer,
+            backups=BackupApi(self.store, backup_steps, backup_operations, backup_runner),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)

@@ -15,6 +15,7 @@ from orch_model.prune_filters import has_label
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
+from orch_proto.backups_pb2 import BackupRecord, BackupSettings
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import (
     Cluster,
@@ -63,7 +64,7 @@ def name_of(item: StoreObject) -> str:
         return item.annotations.name
     if isinstance(item, Node):
         return item.spec.annotations.name or item.description.hostname
-    if isinstance(item, Notifications | HostCertificate | IssuerKeys | Login):
+    if isinstance(item, Notifications | HostCertificate | IssuerKeys | Login | BackupSettings | BackupRecord):
         return item.id
     return item.volume if isinstance(item, VolumeCopy) else item.spec.annotations.name
 

@@ -289,3 +289,33 @@ NOTIFY_DESTINATIONS: Final = _group.add("destinations", 16, "count", "limit", "e
 NOTIFY_HEARTBEAT_MS: Final = _group.add(
     "heartbeat URL", 60_000, "ms", "default", "the shortest period of most monitors"
 )
+
+_group = SettingGroup("Schedules and retention of backups")
+BACKUP_KEEP_LAST: Final = _group.add(
+    "newest backups kept", 5, "count", "default", "a manual one does not displace the one before"
+)
+BACKUP_KEEP_HOURLY: Final = _group.add("hourly backups kept", 24, "count", "default", "a day")
+BACKUP_KEEP_DAILY: Final = _group.add("daily backups kept", 7, "count", "default", "a week")
+BACKUP_KEEP_WEEKLY: Final = _group.add("weekly backups kept", 4, "count", "default", "a month")
+BACKUP_KEEP_MONTHLY: Final = _group.add("monthly backups kept", 6, "count", "default", "half a year")
+BACKUP_PRUNE_MS: Final = _group.add(
+    "time between two prunes of a repository", 86_400_000, "ms", "limit", "each rewrites data"
+)
+BACKUP_DELAY_MS: Final = _group.add(
+    "delay before a new volume or a changed state is saved", 15_000, "ms", "default", "a deploy settles first"
+)
+BACKUP_STATE_INTERVAL_MS: Final = _group.add(
+    "time between two backups of a changing state", 60_000, "ms", "limit", "each reads all of it"
+)
+BACKUP_RETRY_MS: Final = _group.add(
+    "first retry of a failed backup", 60_000, "ms", "default", "then after 5, 25 and 125 minutes, and so on"
+)
+BACKUPS_AT_ONCE: Final = _group.add(
+    "nodes that save volumes at once", 4, "count", "limit", "they share the way to the target"
+)
+BACKUP_COMMANDS: Final = _group.add(
+    "backup commands in progress", 16, "count", "limit", "they go on without their clients"
+)
+BACKUP_KEY_LENGTH: Final = _group.add(
+    "characters that your own recovery key needs", 16, "count", "limit", "it protects the key of the root CA"
+)

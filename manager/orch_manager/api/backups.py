@@ -1,0 +1,210 @@
+"""The handlers that list, run and check backups for a client."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+from orch_manager.api.threads import in_thread
+from orch_manager.authorization.ownership import is_name_visible, out_of_scope
+from orch_manager.backups import records
+from orch_manager.backups.groups import usable_copies
+from orch_manager.backups.operations import BackupOperations, warning_of
+from orch_manager.backups.runner import BackupRunner
+from orch_manager.backups.steps import BackupSteps
+from orch_manager.backups.target import TargetChanges
+from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
+from orch_model.status.backup_problems import is_overdue
+from orch_model.volumes.drivers import VOLUME_NAME
+from orch_proto import defaults
+from orch_proto.backups_pb2 import BackupRecord, BackupSelection, ListBackupsResponse
+from orch_proto.node_pb2 import RelayOutput, RelayResult
+from orch_proto.objects_pb2 import Volume
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, ResourceExhausted
+from orch_support.cancellation import CancellationGuard
+from orch_support.fair_share import FairSlots
+
+#: How many outputs wait for a slow client. Progress is dropped long before results are.
+_QUEUED_PROGRESS: Final = 16
+_QUEUED_OUTPUTS: Final = 4096
+
+
+class _Outputs:
+    """What a command has yet to tell its client. The work never waits for it."""
+
+    def __init__(self, team: str) -> None:
+        self.team = team
+        self.queue: deque[RelayOutput] = deque(maxlen=_QUEUED_OUTPUTS)
+        self.has_news = asyncio.Event()
+        self.first_error: OrchError | None = None
+
+    def report(self, output: RelayOutput) -> None:
+        if output.HasField("saved") and self.team not in ("", output.saved.team):
+            return
+        if not output.HasField("image_transfer") or len(self.queue) < _QUEUED_PROGRESS:
+            self.queue.append(output)
+            self.has_news.set()
+
+    @contextmanager
+    def noting_errors(self) -> Iterator[None]:
+        """Lets the command go on after a failure."""
+        try:
+            with CancellationGuard():
+                yield
+        except OrchError as error:
+            if self.first_error is None:
+                self.first_error = error
+            else:
+                self.report(RelayOutput(warning=warning_of(error)))
+
+
+class BackupApi:
+    """Serves the calls about backups on the leader."""
+
+    def __init__(self, store: Store, steps: BackupSteps, operations: BackupOperations, runner: BackupRunner) -> None:
+        self._store = store
+        self._steps = steps
+        self._operations = operations
+        self._runner = runner
+        self._slots = FairSlots(defaults.BACKUP_COMMANDS)
+        self.target = TargetChanges(store, steps)
+
+    async def list_backups(self, repository: str) -> ListBackupsResponse:
+        """Returns the records that the caller may see, or one repository's record and backups."""
+        visible = await in_thread(self._store, partial(visible_records, self._store))
+        if not repository:
+            return ListBackupsResponse(records=visible)
+        what = f"cannot list the backups of {subject_of(repository)}"
+        caller = current_call().caller
+        if repository not in (STATE, IMAGES):
+            _require_names(what, [volume_of(repository)])
+        if not _is_visible(self._store, repository):
+            raise out_of_scope(caller.team, subject_of(repository))
+        with self._slots.hold(caller.share, _too_many(what)):
+            backups = await self._steps.list_backups(what, records.require_settings(self._store, what), repository)
+        return ListBackupsResponse(
+            records=[record for record in visible if record.id == repository],
+            backups=[backup for backup in backups if caller.team in ("", backup.team)],
+        )
+
+    async def run(self, selection: BackupSelection) -> AsyncGenerator[RelayOutput]:
+        """Saves the selected volumes, and then the state."""
+        what = "cannot run backups"
+        _require_names(what, selection.volumes)
+        records.writable_settings(self._store, what)
+        volumes = list(selection.volumes)
+        if not volumes:
+            for name in await in_thread(self._store, partial(_visible_volumes, self._store)):
+                if usable_copies(self._store, name):
+                    volumes.append(name)
+                else:
+                    yield RelayOutput(warning=f"volume {name} has no data to back up; see orch volume ls")
+        async for output in self._follow(what, partial(self._save, volumes)):
+            yield output
+
+    async def check(self, selection: BackupSelection) -> AsyncGenerator[RelayOutput]:
+        """Verifies the selected repositories."""
+        what = "cannot check backups"
+        _require_names(what, selection.volumes)
+        records.require_settings(self._store, what)
+        repositories = [repository_of(name) for name in dict.fromkeys(selection.volumes)]
+        if not repositories:
+            repositories = await in_thread(self._store, partial(_filled_repositories, self._store))
+        async for output in self._follow(what, partial(self._check, repositories)):
+            yield output
+
+    async def _save(self, volumes: Sequence[str], outputs: _Outputs) -> None:
+        tried: set[str] = set()
+        for volume in volumes:
+            if volume not in tried:
+                with outputs.noting_errors():
+                    group = await self._operations.find_group(volume)
+                    tried.update(group.generations)
+                    await self._operations.save_group(group, outputs.report)
+        if not tried and (volumes or outputs.team):
+            return
+        # A team learns nothing about the state and the images, which belong to everybody.
+        audience = _Outputs("") if outputs.team else outputs
+        with audience.noting_errors():
+            await self._operations.save_state(audience.report)
+
+    async def _check(self, repositories: Sequence[str], outputs: _Outputs) -> None:
+        for repository in repositories:
+            with outputs.noting_errors():
+                await self._operations.check(repository, outputs.report)
+
+    async def _follow(self, what: str, work: Callable[[_Outputs], Awaitable[None]]) -> AsyncGenerator[RelayOutput]:
+        """Starts work that goes on without the client, and yields what it reports."""
+        caller = current_call().caller
+        outputs = _Outputs(caller.team)
+
+        async def limited() -> None:
+            with outputs.noting_errors(), self._slots.hold(caller.share, _too_many(what)):
+                await work(outputs)
+
+        task = self._runner.start(what, limited)
+        task.add_done_callback(lambda _: outputs.has_news.set())
+        while outputs.queue or not task.done():
+            if outputs.queue:
+                yield outputs.queue.popleft()
+            else:
+                outputs.has_news.clear()
+                await outputs.has_news.wait()
+        if task.cancelled():
+            raise FailedPrecondition(what, "the leader has changed", "repeat the command")
+        task.result()
+        if outputs.first_error is not None:
+            raise outputs.first_error
+        yield RelayOutput(result=RelayResult())
+
+
+def visible_records(reader: StoreReader) -> list[BackupRecord]:
+    """Returns the records that the current caller may see. A name may have belonged to another team before."""
+    team = current_call().caller.team
+    named = (record for record in reader.all(BackupRecord) if _is_visible(reader, record.id))
+    owned = (record for record in named if not record.HasField("last") or team in ("", record.last.team))
+    return sorted(owned, key=lambda record: record.id)
+
+
+def troubled_records(reader: StoreReader, now_ms: int) -> list[BackupRecord]:
+    """Returns the visible records of the backups that have failed, are damaged or are overdue."""
+    return [
+        record
+        for record in visible_records(reader)
+        if record.HasField("failure") or record.HasField("damage") or is_overdue(record, now_ms)
+    ]
+
+
+def _visible_volumes(reader: StoreReader) -> list[str]:
+    return [name for name in records.protected_volumes(reader) if is_name_visible(reader, Volume, name)]
+
+
+def _filled_repositories(reader: StoreReader) -> list[str]:
+    """Returns the visible repositories that should have backups."""
+    names = {record.id for record in visible_records(reader) if record.HasField("last") or record.HasField("damage")}
+    # A restored state is older than its own backup, so it may have no record of that.
+    if cluster_of(reader).backups_paused_since_unix_ms and _is_visible(reader, STATE):
+        names.add(STATE)
+    return sorted(names)
+
+
+def _is_visible(reader: StoreReader, repository: str) -> bool:
+    volume = volume_of(repository)
+    return is_name_visible(reader, Volume, volume) if volume else not current_call().caller.team
+
+
+def _require_names(what: str, volumes: Sequence[str]) -> None:
+    for name in volumes:
+        if not VOLUME_NAME.fullmatch(name):
+            raise InvalidArgument(what, f"{name!r} is not a valid volume name", "see orch backup ls")
+
+
+def _too_many(what: str) -> ResourceExhausted:
+    return ResourceExhausted(what, "too many backup commands are in progress", "try again when they have finished")

@@ -1,0 +1,79 @@
+"""Finds the volumes that are saved at one moment, and the node that has them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from orch_manager.api.volume_transfers.planning import dependents
+from orch_manager.backups.steps import StepFailed
+from orch_manager.state.backups import policy_of
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.volume_copies import CURRENT, copies_of, known_state, local_volumes, node_name
+from orch_manager.store.tables import StoreReader
+from orch_model.backups.repositories import repository_of
+from orch_proto.backups_pb2 import BackupPolicy
+from orch_proto.objects_pb2 import Volume, VolumeCopy
+from orch_rpc.errors import FailedPrecondition
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """One team's volumes with a backup that tasks or pods mount together."""
+
+    node_id: str
+    team: str
+    #: The generation of each volume's copy, in the order of the names.
+    generations: dict[str, int]
+    policies: list[BackupPolicy]
+
+    @property
+    def repositories(self) -> list[str]:
+        """The repository of each volume."""
+        return [repository_of(volume) for volume in self.generations]
+
+    def is_current(self, reader: StoreReader) -> bool:
+        """Returns whether the copies still hold the volumes' data, and no move or restore is replacing them."""
+        for volume, generation in self.generations.items():
+            copies = [copy for copy in usable_copies(reader, volume) if not copy.HasField("hold")]
+            if [(copy.node_id, copy.generation) for copy in copies] != [(self.node_id, generation)]:
+                return False
+        return True
+
+
+def usable_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
+    """Returns the current copies that their nodes do not refuse."""
+    return [copy for copy in copies_of(reader, volume) if known_state(copy) == CURRENT]
+
+
+def group_of(reader: StoreReader, what: str, volume: str) -> Group:
+    """Returns a volume's group.
+
+    Raises:
+        FailedPrecondition: the volume has no policy or no data.
+        StepFailed: it has several current copies.
+    """
+    policy = policy_of(reader, volume)
+    copies = usable_copies(reader, volume)
+    if not copies:
+        raise FailedPrecondition(what, "no node has data in a volume with this name", "see orch volume ls")
+    if policy is None:
+        advice = 'add `x-orch: {backup: "@daily"}` to the volume in its stack file, and deploy that'
+        raise FailedPrecondition(what, "it has no backup schedule", advice)
+    if len(copies) > 1:
+        nodes = ", ".join(sorted(node_name(reader, copy.node_id) for copy in copies))
+        advice = f"keep one, and remove the others: orch volume rm --node NODE {volume}"
+        raise StepFailed(what, f"it has separate copies on {nodes}", advice)
+    node_id = copies[0].node_id
+    team = owner_by_name(reader, Volume, volume)
+    members = [copies[0]]
+    policies = [policy]
+    for member in members:  # the list grows, because a member may have other users
+        mounted = {name for task in dependents(reader, [member.volume], node_id) for name in local_volumes(task)}
+        for name in sorted(mounted.difference(each.volume for each in members)):
+            policy = policy_of(reader, name)
+            copies = usable_copies(reader, name)
+            is_here = [copy.node_id for copy in copies] == [node_id]
+            if policy is not None and is_here and owner_by_name(reader, Volume, name) == team:
+                members.append(copies[0])
+                policies.append(policy)
+    return Group(node_id, team, dict(sorted((copy.volume, copy.generation) for copy in members)), policies)

@@ -1,0 +1,196 @@
+"""The leader's part of backups: the target, the schedule, the records and the retention."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from orch_manager.backups import operations
+from orch_manager.relay.image_copies import ImageCopies
+from orch_manager.state.backups import settings_of
+from orch_manager.state.volume_copies import record_restored
+from orch_proto import defaults
+from orch_proto.backups_pb2 import (
+    BackupCall,
+    BackupSelection,
+    ListBackupsRequest,
+    ResumeBackupsRequest,
+    SavedBackup,
+    SetBackupTargetRequest,
+)
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import FailedPrecondition, PermissionDenied
+from simulation.backup_rig import DATA, Rig, with_target
+from simulation.node_rig import DOWN_S
+from simulation.team_rig import call_as
+from simulation.volume_rig import database
+
+pytestmark = pytest.mark.promise
+SAVE, FORGET = BackupCall.STEP_SAVE_VOLUMES, BackupCall.STEP_FORGET
+
+
+@with_target
+async def test_a_target_that_one_node_cannot_use_changes_nothing(rig: Rig) -> None:
+    """No worker learns the key, and a target stays while a volume needs it."""
+    rig.faults = {"node2": "PERMISSION_DENIED"}
+    with pytest.raises(FailedPrecondition, match="on node2"):
+        await rig.set_target()
+    rig.faults = {BackupCall.STEP_FIND_MARKER: "NOT_FOUND"}
+    with pytest.raises(FailedPrecondition, match="not the same directory"):
+        await rig.set_target("/mnt/backups")
+    assert not rig.repositories
+    assert settings_of(rig.cluster.store) is None
+    rig.faults = {}
+    key = (await rig.set_target()).recovery_key
+    await rig.protect()
+    assert {node for node, call in rig.calls if key in str(call)} == {"node0"}
+    with pytest.raises(FailedPrecondition, match="shop_data"):
+        await rig.control.SetBackupTarget(SetBackupTargetRequest(), None)
+
+
+@with_target
+async def test_the_backups_of_another_cluster_are_left_alone(rig: Rig) -> None:
+    """Their target needs their key, and gets nothing until backups are resumed."""
+    theirs = SavedBackup(id="theirs", time_unix_ms=1 << 50)
+    rig.repositories, rig.passwords = {"state": [theirs]}, {"state": "their key"}
+    with pytest.raises(FailedPrecondition, match="--key-file"):
+        await rig.set_target()
+    assert "paused" in (await rig.set_target(key="their key")).warnings[0]
+    await rig.protect()
+    with pytest.raises(FailedPrecondition, match="paused"):
+        await rig.run()
+    with pytest.raises(FailedPrecondition, match="another cluster"):
+        await rig.control.ResumeBackups(ResumeBackupsRequest(), None)
+    assert {call.step for _, call in rig.calls} == {BackupCall.STEP_LIST}
+    await rig.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
+    await asyncio.sleep(30)
+    assert rig.record().last.id
+
+
+@with_target
+async def test_a_group_is_saved_once_and_an_idle_cluster_does_nothing(rig: Rig) -> None:
+    """The state follows a change without waiting for the hour."""
+    spec = database(volume="shop_data", on="node2")
+    spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_wal", target="/wal")
+    await rig.protect(spec)
+    await asyncio.sleep(90)
+    assert rig.count(SAVE) == 1
+    assert rig.record("volumes/shop_wal").last.group == ["shop_data", "shop_wal"]
+    before = len(rig.calls), rig.cluster.store.index
+    await asyncio.sleep(120)
+    assert (len(rig.calls), rig.cluster.store.index) == before
+    state = rig.record("state").last.id
+    await rig.cluster.scale("shop_db", 0)
+    await asyncio.sleep(20)
+    assert rig.record("state").last.id != state
+    assert await rig.run("shop_wal") == [DATA, "volumes/shop_wal", "state"]
+
+
+@with_target
+async def test_a_failure_is_shown_and_retried_and_forgets_nothing(rig: Rig) -> None:
+    """The retries thin out."""
+    await rig.protect()
+    last = rig.record().last
+    rig.calls.clear()
+    rig.faults = {SAVE: "RESOURCE_EXHAUSTED"}
+    with pytest.raises(FailedPrecondition, match="mend it"):
+        await rig.run()
+    await asyncio.sleep(200)
+    assert (rig.count(SAVE), rig.count(FORGET), rig.record().last) == (2, 0, last)
+    assert await rig.troubled() == [DATA]
+    rig.faults = {}
+    await asyncio.sleep(120)
+    assert not await rig.troubled()
+
+
+@with_target
+async def test_a_node_that_was_down_makes_up_one_backup(rig: Rig) -> None:
+    """Meanwhile, the status says why there is none."""
+    await rig.protect(cron="* * * * *")
+    rig.cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 180)
+    assert rig.record().failure.why == "node node2 is down"
+    rig.calls.clear()
+    rig.cluster.agents[2].connected = True
+    await asyncio.sleep(20)
+    assert not await rig.troubled()
+    assert rig.count(SAVE) <= 2  # the next minute may have begun
+
+
+@with_target
+async def test_a_backup_outlasts_its_client_but_not_its_copy(rig: Rig) -> None:
+    """What was read while a restore replaced the copy never becomes the newest backup."""
+    await rig.protect()
+    client = asyncio.create_task(rig.run())
+    await asyncio.sleep(0.5)
+    client.cancel()
+    await asyncio.sleep(10)
+    _, second = rig.repositories[DATA]
+    client = asyncio.create_task(rig.run())
+    await asyncio.sleep(0.5)
+    await rig.cluster.store.update(lambda each: record_restored(each, "shop_data", "node2"), reason="test")
+    with pytest.raises(FailedPrecondition, match="replacing its copy"):
+        await client
+    assert rig.record().last == rig.repositories[DATA][-1] == second
+
+
+@with_target
+async def test_damage_stops_the_retention_until_a_check_finds_none(rig: Rig) -> None:
+    """A repository that has vanished is damaged too."""
+    await rig.protect()
+    del rig.repositories[DATA]
+    with pytest.raises(FailedPrecondition, match="missing from the target"):
+        await rig.check()
+    rig.calls.clear()
+    await rig.run()
+    assert (await rig.troubled(), rig.count(FORGET)) == ([DATA], 0)
+    await rig.check()
+    assert not await rig.troubled()
+
+
+@with_target
+async def test_an_image_is_saved_before_its_state_and_forgotten_after_it(rig: Rig) -> None:
+    """An image that fails does not hold up the state."""
+    await rig.protect()
+    await asyncio.sleep(90)
+    with (
+        patch.object(operations, "local_images", return_value={"old": "web"}) as needed,
+        patch.object(ImageCopies, "bring", AsyncMock()),
+        patch.object(defaults, "BACKUP_PRUNE_MS", 0),
+    ):
+        assert await rig.run() == [DATA, "images", "state"]
+        needed.return_value = {"new": "web"}
+        rig.faults = {BackupCall.STEP_SAVE_IMAGE: "RESOURCE_EXHAUSTED"}
+        with pytest.raises(FailedPrecondition, match="web"):
+            await rig.run()
+        assert await rig.troubled() == ["images"]
+        rig.faults = {}
+        for _ in range(defaults.BACKUP_KEEP_LAST - 1):
+            assert rig.repositories["images"][0].image_ids == ["old"]
+            await rig.run()
+    assert [backup.image_ids for backup in rig.repositories["images"]] == [["new"]]
+    assert not await rig.troubled()
+
+
+@with_target
+async def test_a_team_sees_and_runs_only_its_own_backups(rig: Rig) -> None:
+    """The state and the images belong to the administrators."""
+    await rig.protect()
+    await rig.cluster.set_team("blog")
+    bob = Caller(CallerKind.USER, "bob", user_role=UserRole.DEPLOY, team="blog")
+    assert not (await call_as(rig.cluster, bob, "ListBackups", ListBackupsRequest())).records
+    for repository in (DATA, "state", "images"):
+        with pytest.raises(PermissionDenied):
+            await call_as(rig.cluster, bob, "ListBackups", ListBackupsRequest(repository=repository))
+    for method in ("RunBackups", "CheckBackups"):
+        with pytest.raises(PermissionDenied):
+            await call_as(rig.cluster, bob, method, BackupSelection(volumes=["shop_data"]))
+    rig.calls.clear()
+    calling_as(bob)
+    await rig.run()
+    await rig.check()
+    assert not rig.calls

@@ -1,0 +1,44 @@
+"""When backups are due, and how many stay."""
+
+from __future__ import annotations
+
+from orch_manager.backups import schedule
+from orch_proto import defaults
+from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, Retention
+
+HOUR = 3_600_000
+DAY = 24 * HOUR
+DAILY = BackupPolicy(cron="@daily")
+
+
+def test_a_backup_is_overdue_at_twice_its_interval() -> None:
+    """Planning it again later moves nothing, even before the first backup."""
+    record = schedule.planned(BackupRecord(last={"time_unix_ms": DAY}), DAILY, DAY)
+    assert (record.due_at_unix_ms, record.overdue_at_unix_ms) == (2 * DAY, 3 * DAY)
+    assert schedule.planned(record, DAILY, 9 * DAY) == record
+    first = schedule.planned(BackupRecord(), DAILY, DAY)
+    assert (first.due_at_unix_ms, first.overdue_at_unix_ms) == (DAY + defaults.BACKUP_DELAY_MS, 3 * DAY)
+    assert schedule.planned(first, DAILY, 9 * DAY) == first
+
+
+def test_a_wrong_clock_does_not_end_the_backups() -> None:
+    """The last one may be from next year."""
+    record = schedule.planned(BackupRecord(last={"time_unix_ms": 400 * DAY}), DAILY, 400 * DAY)
+    assert schedule.planned(record, DAILY, DAY).due_at_unix_ms < DAY + HOUR
+
+
+def test_retries_thin_out_but_skip_no_scheduled_backup() -> None:
+    """Each attempt may freeze a database."""
+    record = BackupRecord(due_at_unix_ms=DAY)
+    minutes = []
+    for _ in range(7):
+        now_ms = record.due_at_unix_ms
+        record = schedule.planned(schedule.failed(record, "full", "", now_ms), DAILY, now_ms)
+        minutes.append((record.due_at_unix_ms - DAY) // 60_000)
+    assert minutes == [1, 5, 25, 125, 625, 1440, 2880]
+
+
+def test_a_group_keeps_what_any_of_its_volumes_asks_for() -> None:
+    """The newest backup always stays."""
+    policies = [BackupPolicy(keep={"daily": 3}), BackupPolicy(keep={"daily": 1, "weekly": 2})]
+    assert schedule.retention(policies) == Retention(last=1, daily=3, weekly=2)
