@@ -24,9 +24,9 @@ from orch_support.text import natural_key
 
 
 def _configure_target(parser: argparse.ArgumentParser) -> None:
-    action = parser.add_mutually_exclusive_group()
     text = "s3:https://HOST/BUCKET, sftp:USER@HOST:PATH, or a directory that every node has mounted"
-    action.add_argument("url", metavar="URL", nargs="?", help=text)
+    parser.add_argument("url", metavar="URL", nargs="?", help=text)
+    action = parser.add_mutually_exclusive_group()
     action.add_argument("--show-key", action="store_true", help="print the recovery key")
     action.add_argument("--rm", action="store_true", help="forget the target and the key; the backups stay")
     add_target_options(parser)
@@ -52,6 +52,8 @@ async def _run_target(arguments: argparse.Namespace) -> int:
 
 
 async def _set_target(arguments: argparse.Namespace) -> int:
+    if arguments.show_key or arguments.rm:
+        raise UsageError("cannot set the backup target", "--show-key and --rm take no URL")
     target = read_target(arguments.url, arguments)
     key = read_recovery_key(arguments)
     async with connect(arguments) as cluster:
@@ -114,13 +116,14 @@ _BACKUPS: Final = Listing[SavedBackup](
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument("volume", metavar="VOLUME", nargs="?", help="list all backups that the target has of it")
-    which.add_argument("--state", action="store_true", help="list all backups of the cluster's state")
+    parser.add_argument("volume", metavar="VOLUME", nargs="?", help="list all backups that the target has of it")
+    parser.add_argument("--state", action="store_true", help="list all backups of the cluster's state")
     add_list_options(parser)
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
+    if arguments.volume and arguments.state:
+        raise UsageError("cannot list the backups", "--state takes no volume")
     async with connect(arguments) as cluster:
         if arguments.volume or arguments.state:
             print_listing(_BACKUPS, _BACKUPS.rows(await cluster.backups.list(arguments.volume or "")), arguments)
