@@ -9,6 +9,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final, Literal
 
+from orch._connection.notices import Notice
 from orch._connection.reconnect import retrying
 from orch._convergence.evaluation import ServiceConvergence
 from orch._convergence.goals import Goal, RebalanceGoal, ScaleGoal
@@ -26,6 +27,7 @@ from orch_proto.control_pb2 import (
     RebalanceRequest,
     RebalanceResponse,
     ScaleServicesRequest,
+    ScaleServicesResponse,
     ServiceScale,
     Spec,
     TaskCounts,
@@ -134,18 +136,24 @@ class Services(Objects[Service]):
             InvalidArgument: the service is global, or the number is negative or too large.
         """
         if isinstance(service, str):
-            scaled = await self.scale_many({service: replicas})
+            scaled = await self._scale({service: replicas})
         else:
             scaled = await self._scale({_name(service): replicas}, service.meta.version_index)
-        return WriteResult(scaled[0])
+        return WriteResult(scaled.services[0], tuple(scaled.warnings))
 
     async def scale_many(self, replicas: Mapping[str, int]) -> builtins.list[Service]:
-        """Scales several services, given by name or ID, in one transaction. The errors are those of `scale`."""
-        return await self._scale(replicas)
+        """Scales several services, given by name or ID, in one transaction. Warnings arrive as notices.
 
-    async def _scale(self, replicas: Mapping[str, int], version_index: int = 0) -> builtins.list[Service]:
+        The errors are those of `scale`.
+        """
+        scaled = await self._scale(replicas)
+        for warning in scaled.warnings:
+            self._connection.on_notice(Notice(f"warning: {warning}"))
+        return list(scaled.services)
+
+    async def _scale(self, replicas: Mapping[str, int], version_index: int = 0) -> ScaleServicesResponse:
         with rpc_errors(f"scale {', '.join(replicas)}"):
-            return [*(await self._connection.control.ScaleServices(_scales(replicas, version_index))).services]
+            return await self._connection.control.ScaleServices(_scales(replicas, version_index))
 
     async def plan_scale(self, reference: str, replicas: int) -> PlanStackResponse:
         """Returns which tasks `scale` would stop and where new ones would run. It has the same errors."""

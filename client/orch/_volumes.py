@@ -10,6 +10,7 @@ from typing import BinaryIO, Final
 
 from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
+from orch._connection.notices import Notice
 from orch._images.transfer import OnProgress
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
 from orch._nodes import Nodes
@@ -21,6 +22,7 @@ from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import NodeResponse, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, Unavailable, from_call_error
 
 #: The maximum number of tasks listed when a volume is in use.
@@ -119,6 +121,8 @@ class Volumes:
     ) -> builtins.list[str]:
         """Deletes a volume and its data from one node, or from all nodes unless a task on any of them uses it.
 
+        If the volume is lost, it only gives that data up, so that its users start without it. Other copies stay.
+
         Args:
             name: the volume.
             missing_ok: succeed if it does not exist.
@@ -148,6 +152,10 @@ class Volumes:
         copies = [volume for volume in known if not volume.is_unseen]
         if not known and not missing_ok:
             raise NotFound(what, "no reachable node has it" if silent else "no node has it", _LIST_ADVICE)
+        lost = [volume for volume in known if volume.state == VOLUME_COPY_STATE_LOST]
+        if lost and lost != known:
+            self._connection.on_notice(Notice(f"only the lost copy of {name} is given up", advice=_LIST_ADVICE))
+            known = copies = lost
         _require_unused(copies, what)
         for copy in known:
             if must_keep(copy.state):
@@ -160,7 +168,7 @@ class Volumes:
                 failures.append(f"node {copy.node_hostname}: {error}")
         if failures:
             raise FailedPrecondition(what, "; ".join(failures), "`orch volume ls` shows the remaining copies")
-        if not silent:
+        if not silent and not lost:
             await _Records(self._connection).remove_unless_in_stack(name)
         return silent
 

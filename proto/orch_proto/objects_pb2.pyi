@@ -139,6 +139,8 @@ class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason
     """`orch stack stop` holds the dependency, which may be an indirect one."""
     WAIT_REASON_START: _WaitReason.ValueType  # 11
     """After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
+    WAIT_REASON_DATA: _WaitReason.ValueType  # 5
+    """Its volume is on a node that it may not use, and has to be moved."""
 
 class WaitReason(_WaitReason, metaclass=_WaitReasonEnumTypeWrapper): ...
 
@@ -155,6 +157,8 @@ WAIT_REASON_STOPPED_SERVICE: WaitReason.ValueType  # 10
 """`orch stack stop` holds the dependency, which may be an indirect one."""
 WAIT_REASON_START: WaitReason.ValueType  # 11
 """After `orch stack start`, the dependency is on its way. This wait holds back the stable revision too."""
+WAIT_REASON_DATA: WaitReason.ValueType  # 5
+"""Its volume is on a node that it may not use, and has to be moved."""
 Global___WaitReason: _TypeAlias = WaitReason  # noqa: Y015
 
 class _MoveState:
@@ -1595,7 +1599,7 @@ class Refusal(_message.Message):
     NODE_COUNT_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     filter: _builtins.str
-    """A filter of the scheduler, such as "resource" or "constraint"; or "volume" or "quota"."""
+    """A filter of the scheduler, such as "resource" or "constraint"; or "volume", "lost" or "quota"."""
     reason: _builtins.str
     node_count: _builtins.int
     volume: _builtins.str

@@ -23,6 +23,7 @@ from orch_proto.objects_pb2 import Cluster
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_VOLUME
 from orch_rpc.errors import FailedPrecondition
+from simulation.client_rig import client
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.node_rig import DOWN_S
 from simulation.volume_rig import copies, database, deploy, places, set_node2, simulated, tasks
@@ -241,6 +242,10 @@ async def test_a_superseded_copy_is_kept_once_its_successor_is_lost(cluster: Sim
     await cluster.manager.control._objects.remove(
         control.RemoveRequest(kind=OBJECT_KIND_NODE, reference="node1", force=True)
     )
+    await asyncio.sleep(5)
+    with pytest.raises(FailedPrecondition, match="lost with node1"):
+        await transfer(cluster, MOVE, "node0")
+    await client(cluster).volumes.remove("data")
     await asyncio.sleep(5)
     await assert_kept(cluster)
 

@@ -69,17 +69,6 @@ async def test_a_task_waits_for_its_node(cluster: SimulatedCluster) -> None:
     await cluster.converge()
 
 
-@simulated
-async def test_removing_the_node_frees_the_task(cluster: SimulatedCluster) -> None:
-    """A forced removal warns of the lost data, and the waiting task starts elsewhere."""
-    cluster.agents[2].connected = False
-    await asyncio.sleep(DOWN_S + 10)
-    request = RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", force=True)
-    assert "shop_db" in (await cluster.manager.control._objects.remove(request))[2][0]
-    await asyncio.sleep(5)
-    assert places(cluster) == ["node0"]
-
-
 async def remove_node2(cluster: SimulatedCluster, **options: bool) -> list[str]:
     demoted = Spec(node=NodeSpec(desired_role=NODE_ROLE_WORKER))
     await cluster.manager.control._objects.update(UpdateRequest(kind=OBJECT_KIND_NODE, id="node2", spec=demoted))
@@ -91,14 +80,13 @@ async def remove_node2(cluster: SimulatedCluster, **options: bool) -> list[str]:
 
 @simulated
 async def test_a_stopped_service_blocks_the_removal_of_its_node(cluster: SimulatedCluster) -> None:
-    """Its next task would start with an empty volume. Once no service mounts the volume, the removal only warns."""
+    """Its next task would have no data. Once no service mounts the volume, the removal only warns."""
     await deploy(cluster, database(replicas=0))
     with pytest.raises(FailedPrecondition, match=r"shop_db \(volume data\)"):
         await remove_node2(cluster)
     await cluster.remove("shop")
-    assert await remove_node2(cluster) == [
-        "these volumes have their data only on node2, and will be created empty: data"
-    ]
+    (warning,) = await remove_node2(cluster)
+    assert warning.startswith("volume data is lost with node2")
 
 
 @simulated
@@ -146,14 +134,15 @@ async def test_services_that_share_a_volume_share_a_node(cluster: SimulatedClust
 
 @simulated
 async def test_a_new_constraint_does_not_abandon_data(cluster: SimulatedCluster) -> None:
-    """The plan and the task name the conflict, and `x-orch.volume: any` resolves it."""
+    """The plan names the conflict, the old task serves, and `x-orch.volume: any` resolves it."""
     spec = database(on="node1")
     spec.task.container.env.append("VERSION=2")
     plan = await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=stack(spec)))
     assert "volume data on node2 (constraint" in plan.placements[0].explanation
     await cluster.apply(stack(spec))
     await asyncio.sleep(10)
-    assert tasks(cluster)[0].status.message == plan.placements[0].explanation
+    assert plan.warnings[-1].endswith("orch volume move data node1")
+    assert tasks(cluster)[0].id in cluster.agents[2].running()
     spec.task.placement.ignore_volume_location = True
     await deploy(cluster, spec)
     assert places(cluster) == ["node1"]
@@ -174,11 +163,11 @@ async def test_what_is_not_pinned_does_not_block_a_drain(cluster: SimulatedClust
 @simulated
 async def test_a_deploy_recognizes_a_task_that_cannot_reach_its_data(cluster: SimulatedCluster) -> None:
     """The task counts as unplaced, so that the deploy fails without waiting for its timeout."""
-    await cluster.apply(stack(database(on="node0")))
+    await cluster.apply(stack(database(), database("new", on="node0")))
     async with asyncio.timeout(10):
-        while not is_unplaced(tasks(cluster)[0]):  # noqa: ASYNC110 - polls in virtual time
+        while not any(map(is_unplaced, tasks(cluster, "new"))):  # noqa: ASYNC110 - polls in virtual time
             await asyncio.sleep(0.0005)
-    assert "constraint node.id==node0 not met" in tasks(cluster)[0].status.message
+    assert "constraint node.id==node0 not met" in tasks(cluster, "new")[0].status.message
 
 
 @simulated

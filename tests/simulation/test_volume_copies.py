@@ -10,7 +10,15 @@ import pytest
 from orch_cli.output.plan import change_lines
 from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, LEFT_BEHIND, UNUSED, record_created, record_restored
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    DIVERGED,
+    LEFT_BEHIND,
+    LOST,
+    UNUSED,
+    record_created,
+    record_restored,
+)
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Task, VolumeCopy
@@ -224,7 +232,7 @@ async def test_the_files_of_a_forgotten_container_are_reported(cluster: Simulate
 
 @simulated
 async def test_a_listing_shows_the_copies_of_an_unreachable_node(cluster: SimulatedCluster) -> None:
-    """They stay on record until the node is removed."""
+    """They are lost once the node is removed."""
     cluster.agents[2].connected = False
     await asyncio.sleep(DOWN_S + 10)
     request = control.CallNodesRequest(call=NodeCall(volume_list=VolumeListCall()))
@@ -235,7 +243,7 @@ async def test_a_listing_shows_the_copies_of_an_unreachable_node(cluster: Simula
         control.RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", force=True)
     )
     await asyncio.sleep(5)
-    assert list(copies(cluster)) == ["node0"]
+    assert copies(cluster) == {"node2": (LOST, ["shop_db.1"])}
 
 
 @simulated

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from orch_model.services import effects
 from orch_model.services.modes import is_job
-from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, Revision, Service, Task
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED, WAIT_REASON_DATA, Revision, Service, Task
 
 #: A service stands for its latest revision. Both types have `spec` and `spec_version`.
 AnyRevision = Service | Revision
@@ -33,6 +33,11 @@ def can_roll_back(service: Service) -> bool:
 def is_waiting(service: Service) -> bool:
     """Returns whether the latest revision, or the run of a job, may not start yet."""
     return service.HasField("wait")
+
+
+def waits_for_data(service: Service) -> bool:
+    """Returns whether the latest revision waits for a volume to move. Even in a rollback, the previous one serves."""
+    return service.wait.reason == WAIT_REASON_DATA
 
 
 def belongs_to(task: Task, revision: AnyRevision) -> bool:

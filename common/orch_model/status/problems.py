@@ -16,12 +16,12 @@ from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.upgrade_problems import upgrade_problems
-from orch_model.volumes.copies import export_command, is_from_before_restore
+from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
-from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node
+from orch_proto.objects_pb2 import NODE_STOP_REASON_LEAVE, RELEASE_OUTCOME_FAILED, Node, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
-from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LOST
 from orch_support.text import counted
 
 __all__ = ["NO_LEADER", "ClusterProblem", "Settled", "Severity", "find_problems"]
@@ -292,6 +292,22 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
 
 
+def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
+    """`stack` is that of a service that mounts the volume, or None if there is no such service."""
+    return ClusterProblem(
+        f"volume/{copy.id}",
+        _WARNING if stack is None else Severity.CRITICAL,
+        "volume",
+        copy.volume,
+        "is lost",
+        f"its data was on {copy.node_name}, which was removed from the cluster",
+        f"Its users wait until you {loss_advice(quote(copy.volume))}.",
+        "orch volume ls",
+        since_unix_ms=copy.meta.updated_at_unix_ms,
+        stack=stack or "",
+    )
+
+
 def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     if not snapshot.info.left_behind_volumes:
         return
@@ -301,6 +317,12 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         mount.source: snapshot.stack_name(each) for each in services for mount in each.spec.task.container.mounts
     }
     for copy in snapshot.info.left_behind_volumes:
+        stack = stack_by_volume.get(copy.volume)
+        if copy.replicas:
+            stack = stack_by_service.get(copy.replicas[0].service_name, stack)
+        if copy.state == VOLUME_COPY_STATE_LOST:
+            yield _lost_volume(copy, stack)
+            continue
         node = snapshot.node_name(copy.node_id)
         target = f"{quote(node)} {quote(copy.volume)}"
         summary = f"was left behind on {node}"
@@ -323,10 +345,6 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
                 "To go on with another copy, choose that one first, or the volume starts empty. "
                 f"Then run `orch volume rm --node {target}`."
             )
-        if copy.replicas:
-            stack = stack_by_service.get(copy.replicas[0].service_name, "")
-        else:
-            stack = stack_by_volume.get(copy.volume, "")
         yield ClusterProblem(
             f"volume/{copy.id}",
             _WARNING,
@@ -337,5 +355,5 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             advice,
             export_command(copy.volume, node),
             since_unix_ms=copy.meta.updated_at_unix_ms,
-            stack=stack,
+            stack=stack or "",
         )

@@ -30,7 +30,7 @@ from orch_model.services.modes import (
 from orch_model.services.pods import partner_of, partners_of
 from orch_model.services.releases import PAUSED, fails_requests
 from orch_model.services.restart import uptime_ms
-from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
+from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, waits_for_data
 from orch_model.services.standalone_runs import should_run
 from orch_model.services.vacancies import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.services.verdict import last_exit
@@ -418,6 +418,8 @@ class _Check:
     def _check_update(self, caused_by: str) -> Finding | None:
         service = self.service
         status = service.update_status
+        if waits_for_data(service):
+            return service_wording.away_from_data(service)
         if fails_requests(service):
             return service_wording.failing_requests(service)
         if status.state in PAUSED:
@@ -455,7 +457,7 @@ class _Check:
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
         """Returns a problem if the service waits for one that has a problem, or has waited for too long."""
         service = self.service
-        if is_stopped(service) or any(_topic(problem) == "partner" for problem in found[self.name]):
+        if is_stopped(service) or any(_topic(problem) in ("partner", "move") for problem in found[self.name]):
             return None
         causes = (problem for each in service.spec.depends_on for problem in found.get(each.service, ()))
         cause = next(causes, None)

@@ -17,6 +17,7 @@ from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import Severity, duration
 from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.copies import loss_advice
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Refusal, Service, Task
 
@@ -160,6 +161,8 @@ def refusal_text(snapshot: Snapshot, task: Task, refusal: Refusal) -> str:
     reason = "down" if is_down else refusal.reason
     if refusal.filter == "resource" and (reserved := _reservations(task)):
         reason += f" (the task reserves {reserved})"
+    if refusal.filter == "lost":
+        return f"its volume {refusal.volume} was {reason}"
     if refusal.volume:
         return f"its volume {refusal.volume} is on {names}" + (f", which is {reason}" if is_down else f": {reason}")
     return f"{names}: {reason}" if names else reason
@@ -186,7 +189,12 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
     reasons = "; ".join(refusal_text(snapshot, task, each) for each in refusals)
     cause = f"{snapshot.task_name(task)} cannot be placed: {reasons or task.status.error or task.status.message}"
     volumes = [each.volume for each in refusals if each.volume]
-    if volumes:
+    if any(each.filter == "lost" for each in refusals):
+        advice = f"It starts when you {loss_advice(quote(volumes[0]))}."
+        finding = Finding("volume", "is waiting for its data", cause, advice)
+        lost = (copy for copy in snapshot.info.left_behind_volumes if copy.node_id in refusals[0].node_ids)
+        caused_by = next((f"volume/{copy.id}" for copy in lost if copy.volume == volumes[0]), "")
+    elif volumes:
         finding = _waiting_for_data(snapshot, task, volumes[0], cause)
     else:
         finding = _without_node(task, cause)
@@ -201,7 +209,7 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
         node = snapshot.node_name(down[0])
         advice = (
             f"Bring {node} back, and the task starts. If the node is lost for good, "
-            "restore a backup to a node without this volume: "
+            f"run `orch volume restore {quote(volume)}`, or import an archive to a node without this volume: "
             f"`orch volume import --force --replaces {quote(node)} --node NODE {quote(volume)} FILE`. "
             "If you have no backup, "
             f"`orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
@@ -230,6 +238,17 @@ def _without_node(task: Task, cause: str) -> Finding:
 
 
 # ---- updates -------------------------------------------------------------------------------------
+
+
+def away_from_data(service: Service) -> Finding:
+    """Describes a release that waits for the move of a volume."""
+    return Finding(
+        "move",
+        "has a release that waits for a volume",
+        f"it {service.wait.message}",
+        "Move the volume, or deploy a placement that allows its node.",
+        since_unix_ms=service.wait.since_unix_ms,
+    )
 
 
 def paused_update(service: Service, caused_by: str) -> Finding:

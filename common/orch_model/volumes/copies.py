@@ -47,6 +47,14 @@ def keep_refusal(volume: str, node: str, state: VolumeCopyState.ValueType) -> tu
     )
 
 
+def loss_advice(volume: str) -> str:
+    """Returns how to end the loss of a volume."""
+    return (
+        f"bring it back with `orch volume restore {volume}` or `orch volume import {volume} FILE`, "
+        f"or start empty with `orch volume rm {volume}`"
+    )
+
+
 def copy_state(volume: LocalVolume) -> str:
     """Returns the state of a copy (docs/reference/volumes.md), or "-" if the volume ties no task to its node."""
     if volume.is_missing:

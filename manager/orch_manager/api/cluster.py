@@ -28,7 +28,7 @@ from orch_manager.state import queries
 from orch_manager.state.census import Census
 from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
-from orch_manager.state.volume_copies import has_usable_copy, known_state
+from orch_manager.state.volume_copies import LOST, has_usable_copy, known_state
 from orch_manager.store.store import Store
 from orch_manager.upgrade.findings import upgrade_findings
 from orch_model.compatibility import is_converted
@@ -244,9 +244,10 @@ class ClusterApi:
         copies = (
             copy
             for copy in self._store.all(VolumeCopy)
-            if must_keep(known_state(copy)) or copy.volume.startswith(ORPHAN_PREFIX)
+            if must_keep(known_state(copy)) or copy.state == LOST or copy.volume.startswith(ORPHAN_PREFIX)
         )
-        return [copy for copy in copies if is_name_visible(self._store, Volume, copy.volume)]
+        visible = (copy for copy in copies if is_name_visible(self._store, Volume, copy.volume))
+        return sorted(visible, key=lambda copy: copy.state != LOST)
 
     def _warnings(self, response: control.ClusterInfoResponse) -> list[str]:
         voters = [member for member in response.members if not member.learner]

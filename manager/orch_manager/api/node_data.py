@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator
 
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.volume_affinity import Affinities
-from orch_manager.state import queries, task_states
+from orch_manager.control_loops.data_safety.copies import is_lost_with_node, users_of_copies
+from orch_manager.control_loops.data_safety.survey import may_run
+from orch_manager.state import task_states
+from orch_manager.state.backups import policy_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     LEFT_BEHIND,
     copies_of,
-    current_copies,
     kept_copies,
     local_volumes,
     stays_with_volumes,
-    volume_sources,
 )
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.job_completions import is_active
 from orch_model.services.modes import is_global, is_standalone
+from orch_model.volumes.copies import loss_advice
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NodeSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, VolumeCopyState
@@ -49,7 +48,7 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
         return []
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not force:
         return []
-    dependents = _dependents(transaction, node, with_containers=False)
+    dependents = _cut_off(transaction, node, for_good=False)
     if dependents and not force:
         raise FailedPrecondition(
             f"cannot drain node {_name(node)}",
@@ -58,10 +57,20 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
             "services to 0 first; to leave the data behind, repeat with --force",
         )
     volumes = {volume for names in dependents.values() for volume in names}
+    # A service that waits for a volume with a backup keeps its other volumes too.
+    saved = {volume for volume in volumes if policy_of(transaction, volume) is not None}
+    waiting = {name: names for name, names in dependents.items() if names & saved}
+    volumes.difference_update(*waiting.values())
     for copy in transaction.find(VolumeCopy, node_id=node.id):
         if copy.state == CURRENT and copy.volume in volumes:
             _set_state(transaction, copy, LEFT_BEHIND)
-    return _warnings(node, dependents) + sorted(set(_stopped_runs(transaction, node)))
+    warnings = _warnings(node, _among(dependents, volumes))
+    warnings += [
+        f"{service} waits for its data on {_name(node)}, because a volume with a backup never starts empty: "
+        "use orch volume move or orch volume restore"
+        for service in _describe(waiting)
+    ]
+    return warnings + sorted(set(_stopped_runs(transaction, node)))
 
 
 def _restore_copies(transaction: Transaction, node: Node) -> None:
@@ -93,14 +102,12 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
         FailedPrecondition: services or containers depend on that data and `force` is not set.
     """
     copies = [] if rejoin else [copy for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT]
-    sole = {copy.volume for copy in copies if len(current_copies(reader, copy.volume)) == 1}
-    dependents = _dependents(reader, node, with_containers=True) if copies else {}
-    for name, volumes in _later_users(reader, copies, sole):
-        dependents.setdefault(name, set()).update(volumes)
+    lost = {copy.volume for copy in copies if is_lost_with_node(reader, copy)}
+    dependents = _cut_off(reader, node, for_good=True) if copies else {}
     if dependents and not force:
         advice = (
             f"bring the node back and run orch node drain --move-volumes {_name(node)}; if its host will join again, "
-            "repeat with --rejoin; to leave the data behind, repeat with --force"
+            "repeat with --rejoin; if the data is gone for good, repeat with --force"
         )
         raise FailedPrecondition(what, _refusal(dependents), advice)
     runs = (task for task in reader.find(Task, node_id=node.id) if is_standalone(task))
@@ -109,34 +116,16 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     if names and not force:
         advice = "remove them with orch rm, or repeat with --force to leave their files behind"
         raise FailedPrecondition(what, f"it holds the files of these containers: {', '.join(names)}", advice)
-    warnings = _warnings(node, dependents | {name: set() for name in names if name not in dependents})
-    if unused := ", ".join(sorted(sole.difference(*dependents.values()))):
-        warnings.append(f"these volumes have their data only on {_name(node)}, and will be created empty: {unused}")
+    replaced = _among(dependents, {copy.volume for copy in copies} - lost)
+    warnings = _warnings(node, {name: dependents.get(name, set()) for name in names})
+    for service in _describe({name: volumes for name, volumes in replaced.items() if name not in names}):
+        warnings.append(f"{service} loses its separate copy on {_name(node)}; those replicas are replaced without it")
+    for volume in sorted(lost):
+        users = ", ".join(sorted(_among(dependents, {volume}))) or "whatever mounts it"
+        warnings.append(f"volume {volume} is lost with {_name(node)}, and {users} will wait; {loss_advice(volume)}")
     if not rejoin and (kept := ", ".join(sorted(kept_copies(reader, node.id)))):
         warnings.append(f"these volumes may have newer data on {_name(node)}, which stays on its disk: {kept}")
     return warnings
-
-
-def _later_users(reader: StoreReader, copies: list[VolumeCopy], sole: set[str]) -> Iterator[tuple[str, set[str]]]:
-    """Yields the services whose later tasks would use some of the copies: jobs, and those that are idle or scaled down.
-
-    `sole` has the volumes that have no other copy.
-    """
-    if not copies:
-        return
-    owned: defaultdict[str, set[str]] = defaultdict(set)
-    for copy in copies:
-        for entry in copy.replicas:
-            owned[entry.service_name].add(copy.volume)
-    for service in reader.all(Service):
-        if service.pending_delete or is_global(service) or not stays_with_volumes(service.spec.task):
-            continue
-        name = service.spec.annotations.name
-        sources = set(volume_sources(service.spec.task))
-        # The name of a volume cannot be compared with a template, so all copies of its replicas count.
-        own = owned[name] if any("{{" in source for source in sources) else owned[name] & sources
-        if volumes := own | (sole & sources):
-            yield name, volumes
 
 
 def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyState.ValueType) -> None:
@@ -145,42 +134,24 @@ def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyStat
     transaction.update(edited)
 
 
-def _dependents(reader: StoreReader, node: Node, *, with_containers: bool) -> dict[str, set[str]]:
-    """Returns the volumes on a node that tasks use or wait for, by service name."""
+def _cut_off(reader: StoreReader, node: Node, *, for_good: bool) -> dict[str, set[str]]:
+    """Returns the volumes that services cannot reach without a node, by service name.
+
+    With `for_good`, containers count too, and so do replicas that only a later request would start.
+    """
     held = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
-    if not held:
-        return {}
-    nodes = NodeSet()  # only tasks without a node need it filled
     found: dict[str, set[str]] = {}
-    services = reader.all(Service) if with_containers else queries.services(reader)
-    for service in services:
-        if service.pending_delete or not stays_with_volumes(service.spec.task):
+    for task in users_of_copies(reader, held, node.id):
+        service = reader.get(Service, task.service_id)
+        if service is None or service.pending_delete or is_global(service) or not stays_with_volumes(task.spec):
             continue
-        for task in filter(task_states.should_run, reader.find(Task, service_id=service.id)):
-            if task.node_id not in ("", node.id):
-                continue
-            volumes = held.intersection(local_volumes(task))
-            would_move = task.slot and not task_states.is_completed_job(task)  # a global task has no slot
-            if not volumes or not would_move:
-                continue
-            if not task.node_id and not nodes.infos:
-                _load(reader, nodes)
-            if task.node_id or _waits_for(task, node, nodes):
-                found.setdefault(task.service_name, set()).update(volumes)
+        if for_good or (not is_standalone(task) and may_run(reader, service, task.slot)):
+            found.setdefault(task.service_name, set()).update(held.intersection(local_volumes(task)))
     return found
 
 
-def _waits_for(task: Task, node: Node, nodes: NodeSet) -> bool:
-    """Returns whether a node has data that a task without a node needs."""
-    needs = dict(Affinities(task, nodes).for_task(task).needs)
-    return any(node.id in node_ids for node_ids in needs.values())
-
-
-def _load(reader: StoreReader, nodes: NodeSet) -> None:
-    for item in reader.all(Node):
-        nodes.put_node(item)
-    for copy in reader.all(VolumeCopy):
-        nodes.volumes.put_copy(copy)
+def _among(dependents: dict[str, set[str]], volumes: set[str]) -> dict[str, set[str]]:
+    return {name: own & volumes for name, own in dependents.items() if own & volumes}
 
 
 def _name(node: Node) -> str:

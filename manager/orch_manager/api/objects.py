@@ -46,6 +46,7 @@ from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
+from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.releases.dependencies import start_waiting
@@ -153,21 +154,25 @@ class ObjectApi:
         object_id = self._ids.new()
         origin = RequestOrigin(current_author())
 
-        def write(transaction: Transaction) -> StoreObject:
-            item = self._write_new(transaction, label, spec, object_id, what)
+        def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
+            item = self._admit_new(transaction, label, spec, object_id, what)
+            about_data = data_warnings(transaction, [item])
+            transaction.create(item)
             self._membership.record(transaction, None, item, origin)
             if isinstance(item, Service):
                 self._write_backups(transaction, item, request.spec, what)
                 write_logins(transaction, item.stack_id or item.id, request.logins)
-            return item
+            return item, about_data
 
         with translate_errors(what):
-            written = await self._store.update(rechecked(request, write), reason=f"create {label}", in_thread=True)
+            written, about_data = await self._store.update(
+                rechecked(request, write), reason=f"create {label}", in_thread=True
+            )
         self._audit_grants(written, None)
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
-        return self._stored_version(written), warnings
+        return self._stored_version(written), warnings + about_data
 
-    def _write_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
+    def _admit_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
         kind: Any = _KINDS[label]
         item: StoreObject
         team = owner_of_new(transaction, kind, spec)
@@ -197,7 +202,6 @@ class ObjectApi:
         check_quotas(transaction, [item], what)
         if isinstance(item, Volume):
             check_backups(transaction, [item], what)
-        transaction.create(item)
         return item
 
     def _write_backups(self, transaction: Transaction, admitted: Service, requested: Spec, what: str) -> None:
@@ -443,8 +447,8 @@ class ObjectApi:
 
     # ---- scale ---------------------------------------------------------------------------------------
 
-    async def scale(self, request: ScaleServicesRequest) -> list[Service]:
-        """Sets the replica counts of several services in one transaction.
+    async def scale(self, request: ScaleServicesRequest) -> tuple[list[Service], list[str]]:
+        """Sets the replica counts of several services in one transaction. Returns them with any warnings.
 
         Raises:
             NotFound: a service does not exist.
@@ -452,15 +456,15 @@ class ObjectApi:
         """
         what = _cannot_scale(request)
 
-        def write(transaction: Transaction) -> list[str]:
+        def write(transaction: Transaction) -> tuple[list[str], list[str]]:
             return write_scales(transaction, request, what, self._clock.unix_ms())
 
         with translate_errors(what):
-            ids = await self._store.update(rechecked(request, write), reason="scale", in_thread=True)
+            ids, warnings = await self._store.update(rechecked(request, write), reason="scale", in_thread=True)
         for scale in request.scales:
             _log.info("service.scaled", service=scale.service, replicas=scale.replicas)
         scaled = (self._store.get(Service, service_id) for service_id in ids)
-        return [service for service in scaled if service is not None]
+        return [service for service in scaled if service is not None], warnings
 
     # ---- plan ----------------------------------------------------------------------------------------
 
@@ -469,8 +473,8 @@ class ObjectApi:
         what = _cannot_scale(request)
 
         def write(transaction: Transaction) -> list[str]:
-            write_scales(transaction, request, what, self._clock.unix_ms())
-            return []
+            _, warnings = write_scales(transaction, request, what, self._clock.unix_ms())
+            return warnings
 
         with translate_errors(what):
             return await plan_write(self._store, rechecked(request, write), self._clock.unix_ms())

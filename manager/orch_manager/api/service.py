@@ -207,9 +207,8 @@ class ControlService(ControlServicer):
     ) -> control.ScaleServicesResponse:
         """Sets replica counts."""
         del context
-        return control.ScaleServicesResponse(
-            services=[redacted(item).service for item in await self._objects.scale(request)]
-        )
+        scaled, warnings = await self._objects.scale(request)
+        return control.ScaleServicesResponse(services=[redacted(item).service for item in scaled], warnings=warnings)
 
     async def PlanScale(self, request: control.ScaleServicesRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what scaling would change."""
@@ -416,6 +415,8 @@ class ControlService(ControlServicer):
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
         """Sends a short request to one node or to all ready nodes."""
         del context
+        if answer := await self._volumes.give_up(request.call, request.node):
+            return control.CallNodesResponse(answers=[answer])
         only = resolve(self._store, Node, request.node) if request.node else None
         nodes = [] if request.call.volume_list.only_recorded else await self._calls.nodes_to_call(only)
         if only is None and request.call.WhichOneof("call") in ("volume_prune", "disk_usage"):

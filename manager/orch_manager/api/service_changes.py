@@ -10,6 +10,7 @@ from orch_manager.api.object_checks import check_spec, check_version
 from orch_manager.api.references import check_not_removed
 from orch_manager.api.stacks.membership import StackMembership
 from orch_manager.authorization.lookup import resolve
+from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
@@ -93,6 +94,7 @@ def write_spec(
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         job_schedules.start_run(edited, now_ms, "the job was restarted")
+    about_data = data_warnings(transaction, written)
     for each in written:
         if rollback and not is_job(service):
             note_requested_rollback(each, now_ms)
@@ -101,7 +103,7 @@ def write_spec(
         transaction.update(as_given_up(sharer))
     if is_standalone(edited):
         update_tasks(transaction, edited)
-    return edited, warnings if rollback else []  # an update has collected them before the write
+    return edited, warnings + about_data if rollback else about_data  # an update has collected the others before
 
 
 def _check_references_exist(transaction: Transaction, service: Service, restored: ServiceSpec, what: str) -> None:
@@ -140,8 +142,10 @@ def with_requested_run(transaction: Transaction, job: Service, author: str, now_
     return edited
 
 
-def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: str, now_ms: int) -> list[str]:
-    """Sets replica counts, and returns the IDs of the services."""
+def write_scales(
+    transaction: Transaction, request: ScaleServicesRequest, what: str, now_ms: int
+) -> tuple[list[str], list[str]]:
+    """Sets replica counts. Returns the IDs of the services, and any warnings."""
     scaled: dict[str, Service] = {}
     for scale in request.scales:
         found: Service = resolve(transaction, Service, scale.service)
@@ -167,7 +171,8 @@ def write_scales(transaction: Transaction, request: ScaleServicesRequest, what: 
         if sharer.id not in scaled
     ]
     check_quotas(transaction, [*scaled.values(), *sharers], what)  # the orchestrator scales those
+    warnings = data_warnings(transaction, scaled.values())
     for edited in scaled.values():
         if edited != transaction.get(Service, edited.id):
             transaction.update(edited)
-    return list(scaled)
+    return list(scaled), warnings

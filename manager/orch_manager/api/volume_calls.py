@@ -15,24 +15,27 @@ from orch_manager.admission.allowance import Allowance
 from orch_manager.admission.backups import write_backup_labels
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_inventory import VolumeInventory
-from orch_manager.api.volume_listing import complete_listing, describe
+from orch_manager.api.volume_listing import complete_listing, describe, list_lost
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.backups import volumes_of_record
+from orch_manager.state.backups import policy_of, volumes_of_record
 from orch_manager.state.owners import owner_of_new
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import (
     CURRENT,
     DIVERGED,
+    OUT_OF_USE,
     copy_on,
     forget,
     has_usable_copy,
     held_copies,
     kept_copies,
     known_state,
+    lost_copies,
     node_name,
     record_created,
+    record_restored,
     require_deletable,
     require_room,
 )
@@ -43,11 +46,12 @@ from orch_model.access import privileges
 from orch_model.backups.policies import BACKUP_LABEL, slot_patterns
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
+from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
-from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume
+from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.authorization import current_call
@@ -80,6 +84,24 @@ class VolumeCalls:
         failures = await self._protect_kept_copies(call, nodes)
         failed = {response.node_id for response in failures}
         return await self._calls.call_all([node for node in nodes if node.id not in failed], call) + failures
+
+    async def give_up(self, call: NodeCall, node: str) -> NodeResponse | None:
+        """Answers for a removed node if the call removes its lost copy. `node` is the name or ID that it had.
+
+        Raises:
+            FailedPrecondition: the volume is being restored.
+        """
+        name = call.volume_remove.name
+        if not name or current_call().caller.team or self._store.find(Node, hostname=node):
+            return None
+        for copy in lost_copies(self._store, name):
+            if node in (copy.node_id, copy.node_name):
+                self._check_not_held(name, self._store.all(Node))
+                await self._record_removals({copy.node_id: [name]})
+                response = NodeResponse(node_id=copy.node_id, node_hostname=copy.node_name)
+                response.result.volume_remove.SetInParent()
+                return response
+        return None
 
     async def _protect_kept_copies(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
         """Refuses a removal, or narrows a prune. Returns the errors of the nodes that did not list their disks."""
@@ -134,6 +156,8 @@ class VolumeCalls:
                     unasked = []  # the one node that was asked for has to answer
                 work = partial(complete_listing, self._store, responses, unasked, call.volume_list.name)
                 await in_thread(self._store, work)
+                if only is None:
+                    responses += await in_thread(self._store, partial(list_lost, self._store, call.volume_list.name))
             case "volume_create":
                 created = [each for each in responses if each.result.HasField("volume_create")]
                 for response in created:
@@ -201,6 +225,8 @@ class VolumeCalls:
                 "to return to it, scale its users to 0, save the current copy with orch volume export, "
                 "remove that copy with orch volume rm --node, and repeat",
             )
+        if call.holds_data:
+            self._check_new_data(call.name, copies)
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
         if BACKUP_LABEL in call.labels:
@@ -209,12 +235,26 @@ class VolumeCalls:
             await self._record_options(call, nodes)
             call.ClearField("options")
 
+    def _check_new_data(self, name: str, copies: Sequence[VolumeCopy | None]) -> None:
+        """Checks that copies may count as a volume's data. One that is out of use may take a lost one's place."""
+        what = f"cannot create volume {name}"
+        states = {copy.state if copy else None for copy in copies}
+        lost = lost_copies(self._store, name)
+        if lost and not states.issubset(OUT_OF_USE):
+            raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", loss_advice(name))
+        if states != {CURRENT} and policy_of(self._store, name) is not None and has_usable_copy(self._store, name):
+            why = "a volume with a backup has one current copy, and that is on another node"
+            raise FailedPrecondition(what, why, f"move it instead: orch volume move {name} NODE")
+
     async def _record_creation(self, call: VolumeCreateCall, node_id: str) -> None:
         has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
         # The label must not take a team's volume out of the quota.
         is_exempt = ANONYMOUS_LABEL in call.labels and not current_call().caller.team
         if not has_options and not is_exempt:
             write = partial(record_created, volume=call.name, node_id=node_id, holds_data=call.holds_data)
+            copy = copy_on(self._store, call.name, node_id) or VolumeCopy()
+            if call.holds_data and copy.state in OUT_OF_USE and lost_copies(self._store, call.name):
+                write = partial(record_restored, volume=call.name, node_id=node_id)
             with translate_errors(f"cannot record volume {call.name}"):
                 await self._store.update(write, reason="create volume")
 

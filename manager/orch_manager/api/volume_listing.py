@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.volume_copies import UNUSED, actual_state, copy_on, replica_names
+from orch_manager.state.volume_copies import LOST, UNUSED, actual_state, copy_on, replica_names
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
 from orch_model.volumes.drivers import LOCAL, redact
@@ -63,3 +63,14 @@ def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked
     for response in responses:
         for volume in response.result.volume_list.volumes:
             describe(reader, response.node_id, volume)
+
+
+def list_lost(reader: StoreReader, name: str) -> list[NodeResponse]:
+    """Answers for the removed nodes with lost copies. `name` is the only volume that was asked for, or empty."""
+    responses: dict[str, NodeResponse] = {}
+    for copy in reader.find(VolumeCopy, volume=name) if name else reader.all(VolumeCopy):
+        if copy.state == LOST:
+            empty = NodeResponse(node_id=copy.node_id, node_hostname=copy.node_name)
+            listed = responses.setdefault(copy.node_id, empty).result.volume_list
+            describe(reader, copy.node_id, listed.volumes.add(name=copy.volume, driver=LOCAL))
+    return list(responses.values())

@@ -11,7 +11,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import owner_of
 from orch_manager.state.queries import labels_of, name_of
-from orch_manager.state.volume_copies import DIVERGED, REPLACED
+from orch_manager.state.volume_copies import DIVERGED, LOST, REPLACED
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
@@ -204,6 +204,8 @@ class EventDeriver:
             yield from self._copy_facts(old if isinstance(old, VolumeCopy) else VolumeCopy(), new)
             return
         if isinstance(old, VolumeCopy):
+            if old.state == LOST:
+                yield _Fact(CHANGE, "no longer awaited", f"its lost copy on {old.node_name} was replaced or given up")
             return
         fault = getattr(new, "fault", "")
         if new is not None and fault != getattr(old, "fault", ""):
@@ -233,6 +235,8 @@ class EventDeriver:
                 yield _Fact(CHANGE, "imported", f"to {target}")
             else:
                 yield _Fact(CHANGE, "moved", f"from {node} to {target}")
+        if new.state == LOST != old.state:
+            yield _Fact(FAILURE, "lost", f"its node {new.node_name} was removed")
         if must_keep(new.state) and new.state != old.state:
             action = "diverged" if new.state == DIVERGED else "left behind"
             yield _Fact(WARNING, action, f"its copy on {node} may have data that no other has")

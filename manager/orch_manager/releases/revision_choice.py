@@ -25,6 +25,7 @@ from orch_model.services.revisions import (
     has_fallback,
     is_stable,
     is_waiting,
+    waits_for_data,
     without_candidate,
 )
 from orch_model.services.vacancies import is_unplaced
@@ -135,7 +136,8 @@ def is_recent(task: Task, service: Service) -> bool:
 
 
 def _previous_serves(service: Service) -> bool:
-    return is_waiting(service) and service.HasField("previous") and not is_stable(service) and keeps_partner(service)
+    is_held_back = waits_for_data(service) or (is_waiting(service) and not is_stable(service))
+    return is_held_back and service.HasField("previous") and keeps_partner(service)
 
 
 def _revision_while_waiting(slot: Slot, service: Service, tasks: Sequence[Task]) -> AnyRevision | None:

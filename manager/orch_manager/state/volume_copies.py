@@ -126,7 +126,7 @@ def diverged_state(cluster: Cluster) -> VolumeCopyState.ValueType:
 
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
     """Returns the copies that may have taken the place of one without a record."""
-    current = [copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state == CURRENT]
+    current = [copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state in (CURRENT, LOST)]
     if current and _has_only_global_users(reader, volume):
         # Each node has its own data, which only an import or a move replaces.
         return [copy for copy in current if copy.generation]
@@ -194,7 +194,8 @@ def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
 
 def is_at_limit(reader: StoreReader, team: str) -> bool:
     """Returns whether a team with a quota may not create further volumes."""
-    names = (copy.volume for copy in reader.all(VolumeCopy) if starts_with_team(copy.volume, team))
+    copies = (copy for copy in reader.all(VolumeCopy) if copy.state != LOST)
+    names = (copy.volume for copy in copies if starts_with_team(copy.volume, team))
     return sum(owner_by_name(reader, Volume, name) == team for name in names) >= defaults.QUOTA_VOLUME_COPIES
 
 
@@ -273,12 +274,12 @@ def _remove_replica(copy: VolumeCopy, task: Task) -> None:
 def record_created(transaction: Transaction, volume: str, node_id: str, *, holds_data: bool) -> None:
     """Records a copy that a user has created on a node.
 
-    With `holds_data`, the copy becomes current, unless it was replaced by one that still exists.
+    With `holds_data`, the copy becomes current, unless it was replaced by an existing one, or the volume is lost.
     """
     copy = _editable(transaction, volume, node_id)
     state = known_state(copy)
     has_successor = state in REPLACED and has_usable_copy(transaction, volume)
-    if holds_data and state != CURRENT and not has_successor:
+    if holds_data and state != CURRENT and not has_successor and not lost_copies(transaction, volume):
         if state in REPLACED:
             copy.generation = max(copy.generation + 1, copy.superseded_below)
         copy.state = CURRENT

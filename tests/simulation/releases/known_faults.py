@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from simulation.releases import operations as ops
 from simulation.releases.oracle import Story
 from simulation.releases.player import ViolationError
 
@@ -26,18 +25,10 @@ class Fault(NamedTuple):
 
 
 REQUESTS_FAIL = "all_is_well_is_true: requests fail"
-NO_DATA = "data_stays: a task started without the data"
 
 FAULTS = [
-    # Volumes, and requests that fail outside a release.
+    # Requests that fail outside a release.
     Fault("all-requests-fail-all-is-well", [REQUESTS_FAIL], lambda s: not s.now.good_sites),
-    Fault("scaling-splits-volume", [NO_DATA], lambda s: not s.shape.autoscale and max(s.counts) > 1),
-    Fault("autoscaling-splits-volume", [NO_DATA], lambda s: s.shape.autoscale and s.did(ops.Visit, ops.Scale)),
-    Fault(
-        "drain-strands-idle-service",
-        ["keeps_serving: a drain has cut the site off from its data"],
-        lambda s: s.just_did(ops.FallAsleep),
-    ),
 ]
 
 

@@ -75,6 +75,7 @@ def other_operations(shape: Shape) -> list[ops.Operation]:
         (shape.autoscale, [ops.Visit(100), ops.Visit()] * 2),
         (shape.volume, [ops.MoveVolume(0), ops.MoveVolume(2)] * 3),
         (shape.volume and shape.pod, [ops.MoveVolume(2, "logs")] * 6),
+        (shape.volume, [ops.RemoveNode(0), ops.RemoveNode(2), ops.GiveUpVolumes()] * 4),
         (shape.secret, [ops.RotateSecret()] * 5),
         (shape.port, [ops.ToggleProxyProtocol()] * 2),
         (shape.schedule, [ops.RunJob()] * 8),

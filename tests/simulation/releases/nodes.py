@@ -58,9 +58,11 @@ class Facts:
     started: list[Process] = field(default_factory=list)
     #: The newest migration that the database, which is outside the cluster, has seen.
     schema: int = 0
-    #: By volume. Each task writes once.
+    #: By volume. Each task of the first replica writes once.
     writes: Counter[str] = field(default_factory=Counter)
     stale_starts: list[str] = field(default_factory=list)
+    #: The volumes with which a further replica has started, without the data of the first.
+    split: set[str] = field(default_factory=set)
 
 
 class ProgramNode(SimulatedAgent):
@@ -153,7 +155,13 @@ class ProgramNode(SimulatedAgent):
         )
         facts.started.append(process)
         for mount in container.mounts:
-            if self.disk[mount.source] < facts.writes[mount.source]:
+            lacks_data = self.disk[mount.source] < facts.writes[mount.source]
+            if task.slot > 1:
+                if lacks_data:
+                    facts.split.add(mount.source)
+                self.write(mount.source, self.disk[mount.source])
+                continue
+            if lacks_data:
                 facts.stale_starts.append(f"{task.service_name} on {self.node_id}")
             facts.writes[mount.source] += 1
             self.write(mount.source, facts.writes[mount.source])

@@ -204,7 +204,8 @@ class Scale(Operation):
 
     async def run(self, world: World) -> Result:
         written = await world.api.services.scale(world.site, self.replicas)
-        return await self.wait(world.api.services.wait(written.value, timeout_s=TIMEOUT_S, scaling=True))
+        result = await self.wait(world.api.services.wait(written.value, timeout_s=TIMEOUT_S, scaling=True))
+        return replace(result, text="\n".join([*written.warnings, result.text]))
 
 
 class RunJob(Operation):
@@ -281,13 +282,44 @@ class LoseNode(Operation):
             await asyncio.sleep(20)
 
 
+@dataclass(frozen=True)
+class RemoveNode(Operation):
+    """A host is destroyed, and its node is removed by force."""
+
+    node: int
+
+    async def run(self, world: World) -> Result:
+        node = world.nodes[self.node]
+        node.lose_power()
+        warnings = await world.api.nodes.remove(node.node_id, force=True)
+        world.removed.add(node.node_id)
+        for volume, writes in world.facts.writes.items():
+            if not writes or node.disk[volume] < writes:
+                continue
+            if any(volume in each and "loses its separate copy" in each for each in warnings):
+                world.give_up(volume)
+            elif any(f"volume {volume} is lost" in each for each in warnings):
+                world.lost.add(volume)
+        return Result(text="\n".join(warnings))
+
+
+class GiveUpVolumes(Operation):
+    """Removes the volumes that the status reports as lost."""
+
+    async def run(self, world: World) -> None:
+        for problem in await world.api.cluster.status():
+            if problem.summary == "is lost":
+                world.give_up(problem.name)
+                await world.api.volumes.remove(problem.name)
+
+
 class RestoreNodes(Operation):
     """Brings back the nodes that were lost or drained."""
 
     async def run(self, world: World) -> None:
         for node in world.nodes:
-            node.connected = True
-        for node_id in sorted(world.drained):
+            node.connected = node.node_id not in world.removed
+        for node_id in sorted(world.drained - world.removed):
             await world.api.nodes.activate(node_id)
         world.drained.clear()
 

@@ -307,9 +307,14 @@ def advice_helps(story: Story) -> Iterator[str]:
 
 
 def data_stays(story: Story) -> Iterator[str]:
-    """No task starts on an empty or outdated copy of data that exists."""
+    """No task starts on an empty or outdated copy of data, unless the user was warned or has given it up."""
     if story.world.facts.stale_starts:
         yield "a task started without the data"
+    for volume in story.world.facts.split:
+        if not any(f"separate copies of volume {volume}" in step.result.text for step in story.steps):
+            yield "a replica got a separate copy without a warning"
+    if story.world.lost - {each.name for each in story.now.problems}:
+        yield "the status does not list lost data"
 
 
 INVARIANTS = (

@@ -65,6 +65,8 @@ class File(Data):
     port: int = 80
     password: int = 1
     proxy_protocol: bool = False
+    #: The only node that the site may use, if any.
+    node: str = ""
     #: The release of a service that has nothing to do with the site, or 0 if there is none.
     worker: int = 0
     #: The cluster has made this version from the file, by rolling back one service. The oracle cannot tell its content.
@@ -87,6 +89,8 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
     deploy["rollback_config"] = {"order": shape.order, "monitor": f"{MONITOR_S}s" if shape.long_monitor else "5s"}
     deploy["update_config"] = {**deploy["rollback_config"], "failure_action": shape.failure_action}
     deploy["placement"] = {"max_replicas_per_node": 1} if shape.one_per_node else {}
+    if file.node:
+        deploy["placement"]["constraints"] = [f"node.id == {file.node}"]
     if file.program == "unplaceable":
         deploy["placement"]["constraints"] = ["node.labels.disk == ssd"]
     options = [

@@ -61,6 +61,9 @@ class World(Cluster):
         self.file = File(release=0)
         self.versions: dict[int, File] = {}
         self.drained: set[str] = set()
+        self.removed: set[str] = set()
+        #: The volumes whose data was on a removed node, and that the user has not given up.
+        self.lost: set[str] = set()
 
     @property
     def site(self) -> str:
@@ -70,7 +73,15 @@ class World(Cluster):
     def usable_nodes(self) -> list[ProgramNode]:
         """The nodes that could run the site with its data."""
         nodes = [node for node in self.nodes if node.connected and node.node_id not in self.drained]
-        return [node for node in nodes if node.disk["shop_data"] == self.facts.writes["shop_data"]]
+        return [node for node in nodes if node.disk >= self.facts.writes and not self.lost]
+
+    def give_up(self, volume: str) -> None:
+        """Notes that the user has accepted an empty volume."""
+        self.lost.discard(volume)
+        self.facts.writes[volume] = 0
+        for node in self.nodes:
+            if volume in node.disk:
+                node.disk[volume] = 0
 
     @property
     def processes(self) -> dict[str, Process]:

@@ -11,6 +11,7 @@ const LOOKS = {
   current: "fine",
   held: "change",
   missing: "fail",
+  lost: "fail",
   unreachable: "fail",
   diverged: "wait",
   "left-behind": "wait",
@@ -28,6 +29,7 @@ function adviceFor({ name, node, state, damage, type }) {
     diverged: ["It was replaced, but may have newer data. To save that:", save],
     "left-behind": ["Its users went on without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", `orch volume import --node ${node} ${name} FILE`],
+    lost: ["Its node was removed, and its users wait. To restore its backup:", `orch volume restore ${name}`],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],
     held: ["A move or an import is using it, and its users wait."],
   };

@@ -198,7 +198,7 @@ class _JobRollout(_Rollout):
 
 
 class DryRun:
-    """One simulated deploy. Only the constructor reads the store.
+    """One simulated deploy.
 
     Args:
         reader: the state before the deploy.
@@ -229,6 +229,7 @@ class DryRun:
         after = PendingState(reader)
         for item in written:
             after.set(type(item), item.id, item)
+        nodes.volumes.read_policies_from(after)
         pods = ([mate for mate in pod_services(after, services[key]) if not is_leaving(mate)] for key in service_ids)
         #: The services of each simulated service's pod, if it has one.
         self._pods = {mate.id: pod for pod in pods if len(pod) > 1 for mate in pod}

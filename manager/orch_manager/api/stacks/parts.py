@@ -17,7 +17,8 @@ from orch_manager.clock import IdSource
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.volume_copies import current_copies
+from orch_manager.state.queries import name_of
+from orch_manager.state.volume_copies import current_copies, lost_copies
 from orch_manager.state.volume_options import with_passwords
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -264,7 +265,7 @@ class StackParts:
             new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
             self._result.creates.append(new)
             # A volume that has data but no record is adopted, and must not be reported as new.
-            exists = current_copies(self._reader, spec.annotations.name)
+            exists = current_copies(self._reader, name_of(new)) or lost_copies(self._reader, name_of(new))
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE if exists else ChangeKind.CHANGE_KIND_CREATE, new)
         elif found.spec != spec or found.stack_id != self._result.stack_id:
             edited = copy_of(found)

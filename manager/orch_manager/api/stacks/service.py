@@ -27,6 +27,7 @@ from orch_manager.api.volume_inventory import VolumeInventory
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import check_again, rechecked
 from orch_manager.clock import Clock, IdSource
+from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
@@ -341,6 +342,7 @@ class StackApi:
         ).compute()
         name = request.spec.name
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}")
+        deployment.warnings += data_warnings(reader, [*deployment.updates, *deployment.creates])
         return deployment
 
     def _dry_run(self, reader: StoreReader, deployment: Deployment) -> list[PlacementPlan]:

@@ -29,7 +29,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, slot_of
-from orch_model.services.revisions import has_fallback
+from orch_model.services.revisions import has_fallback, waits_for_data
 from orch_model.services.standalone_runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
 from orch_proto.node_pb2 import LocalVolume
@@ -132,10 +132,8 @@ class Holds:
         version = copy_of(service)
         version.spec_version = task.spec_version
         version.spec.task.CopyFrom(task.spec)
-        is_stable_task = (
-            has_fallback(service) and task.spec_version == service.previous.spec_version != service.spec_version
-        )
-        if not is_stable_task:
+        is_stable_task = has_fallback(service) and task.spec_version == service.previous.spec_version
+        if not is_stable_task and not waits_for_data(service):
             version.spec.task.placement.CopyFrom(service.spec.task.placement)
         new = task_states.new_task(version, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
         new.partner_task_id = new_ids.get(task.partner_task_id, task.partner_task_id)

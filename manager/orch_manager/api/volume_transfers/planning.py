@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
+from orch_manager.control_loops.data_safety.copies import users_of_copies
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
@@ -18,6 +19,8 @@ from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone
+from orch_model.services.releases import serving_specs
+from orch_model.services.revisions import waits_for_data
 from orch_model.services.task_counts import is_on_node
 from orch_model.templates.placeholders import NodeFacts, expand, slot_name
 from orch_model.volumes.copies import keep_refusal, must_keep
@@ -114,40 +117,14 @@ def check_access(
 
 
 def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
-    """Returns a task for each user or replica that needs a node's copies, with its service's present placement.
-
-    That includes the other members of their pods. The task of a replica that is not on the node now is only an
-    example, and has no ID.
-    """
-    found = {}
-    for task in reader.find(Task, node_id=node_id):
-        # A stopped container needs its volumes for its next run.
-        is_user = is_standalone(task) or (task_states.should_run(task) and is_on_node(task))
-        if not is_user or not _mounts_any(task, volumes):
-            continue
-        if service := reader.get(Service, task.service_id):
-            found[task.service_name, task.slot] = edited = copy_of(task)
-            edited.spec.placement.CopyFrom(service.spec.task.placement)
-            if is_standalone(task):
-                task_states.pin_to_files(edited, [task])
-    for volume in volumes:
-        for example in _replica_examples(reader, volume, node_id):
-            found.setdefault((example.service_name, example.slot), example)
+    """Returns the `users_of_copies` that a transfer must suit, and the other members of their pods."""
+    found: dict[tuple[str, int], Task] = {}
+    for task in users_of_copies(reader, volumes, node_id, with_hindered=False):
+        found.setdefault((task.service_name, task.slot), task)
     for task in list(found.values()):
         for member in _pod_members(reader, task):
             found.setdefault((member.service_name, member.slot), member)
     return list(found.values())
-
-
-def _replica_examples(reader: StoreReader, volume: str, node_id: str) -> Iterator[Task]:
-    """Yields a task for each replica that a copy belongs to, if its service still mounts the volume."""
-    copy = copy_on(reader, volume, node_id) or VolumeCopy()
-    for entry in copy.replicas:
-        for service in reader.find(Service, name=entry.service_name):
-            for slot in entry.slots:
-                example = task_states.new_task(service, slot, task_id="", now_ms=0)
-                if volume in local_volumes(example):
-                    yield example
 
 
 def _pod_members(reader: StoreReader, task: Task) -> Iterator[Task]:
@@ -241,8 +218,21 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
     if not tasks:
         return
     (target,) = _node_infos(reader, [plan.target])
-    if obstacle := _obstacle(_with_requirements(tasks), target):
+    obstacle = _obstacle(_with_requirements(tasks), target)
+    if obstacle and not _suits_stable(reader, tasks, plan.target):
         raise FailedPrecondition(plan.what, *obstacle)
+
+
+def _suits_stable(reader: StoreReader, tasks: Iterable[Task], node_id: str) -> bool:
+    """Returns whether a node suits some tasks if each unfinished release leaves them their earlier placement."""
+    stable = list(map(copy_of, tasks))
+    has_release = False
+    for task in stable:
+        service = reader.get(Service, task.service_id)
+        if service and (len(serving_specs(service)) > 1 or waits_for_data(service)):
+            task.spec.placement.CopyFrom(service.previous.spec.task.placement)
+            has_release = True
+    return has_release and not _obstacle(_with_requirements(stable), _node_infos(reader, [node_id])[0])
 
 
 def suitable_targets(
@@ -261,6 +251,7 @@ def suitable_targets(
     teams = [] if tasks else [team_of(reader, owner_by_name(reader, Volume, volume)) for volume in volumes]
     constraints = tuple(constraint for team in teams for constraint in team.constraints)
     found = []
+    for_stable = []
     obstacles = []
     for info in _node_infos(reader, [node.id for node in reader.all(Node) if node.id != source]):
         name = info.node.description.hostname
@@ -273,6 +264,8 @@ def suitable_targets(
         elif kept := next((copy for copy in copies if copy and must_keep(copy.state)), None):
             obstacles.append(_Rejection(0, *keep_refusal(kept.volume, node_name(reader, kept.node_id), kept.state)))
         elif obstacle := _obstacle(tasks, info):
+            if _suits_stable(reader, (task for task, _ in tasks), info.node.id):
+                for_stable.append((info.total, name, info.node.id))
             obstacles.append(_Rejection(0, *obstacle))
         elif broken := first_violated(constraints, info.node):
             obstacles.append(
@@ -280,6 +273,7 @@ def suitable_targets(
             )
         else:
             found.append((info.total, name, info.node.id))
+    found = found or for_stable
     if not found:
         obstacles.sort()
         why = "; ".join(each.why for each in obstacles[:3]) or "the cluster has no other node"

@@ -31,12 +31,14 @@ from orch_manager.state.volume_copies import (
     copies_of,
     copy_on,
     current_copies,
+    lost_copies,
     node_name,
     require_deletable,
 )
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
 from orch_model.services.restart import stop_wait_ms
+from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
@@ -144,6 +146,9 @@ class Transfer(ABC):
     def _only(self, holders: Sequence[str], option: str = "--from") -> str:
         if len(holders) == 1:
             return holders[0]
+        lost = lost_copies(self._store, self._request.name)
+        if lost and not holders:
+            raise FailedPrecondition(self._what, f"it was lost with {lost[0].node_name}", loss_advice(lost[0].volume))
         others = [copy.node_id for copy in copies_of(self._store, self._request.name)]
         if not holders and not others:
             raise NotFound(self._what, "no node has it", "`orch volume ls` lists the volumes")

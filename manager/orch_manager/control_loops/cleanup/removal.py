@@ -6,19 +6,33 @@ from collections.abc import Iterator
 from functools import cache, partial
 from itertools import filterfalse
 
+from orch_manager.control_loops.data_safety.copies import is_lost_with_node
 from orch_manager.releases.stack_versions import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids, used_ids
-from orch_manager.state.volume_copies import LOST, predecessors_after_loss, without_service
+from orch_manager.state.volume_copies import LOST, as_lost, predecessors_after_loss, without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_model.ingress.entrances import routes_among
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
 from orch_model.services.releases import active_specs
-from orch_proto.objects_pb2 import Config, Login, Network, Node, Secret, Service, Stack, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import (
+    Cluster,
+    Config,
+    Login,
+    Network,
+    Node,
+    Secret,
+    Service,
+    Stack,
+    Task,
+    Volume,
+    VolumeCopy,
+)
 
 
 class RemovalLoop:
@@ -32,14 +46,17 @@ class RemovalLoop:
         self._last_tasks: dict[str, str] = {}
         #: For each marked object that the last scan has kept, the ID of one service or task that still needs it.
         self._holders: set[str] = set()
-        #: The IDs of removed nodes whose copies of volumes may still be on record.
-        self._removed_nodes: set[str] = set()
+        #: The names of the removed nodes whose copies of volumes have yet to be dealt with, by ID.
+        self._removed_nodes: dict[str, str] = {}
+        #: Those with a loss that cannot be recorded until the state is converted.
+        self._postponed: dict[str, str] = {}
 
     def reset(self, reader: StoreReader) -> None:
         """Schedules a full scan, in case a removal was interrupted."""
         self._dirty = True
         self._services = {service.id: None for service in reader.all(Service) if service.pending_delete}
-        self._removed_nodes = {copy.node_id for copy in reader.all(VolumeCopy)} - {node.id for node in reader.all(Node)}
+        holders = {copy.node_id for copy in reader.all(VolumeCopy)}
+        self._removed_nodes = {key: key for key in sorted(holders) if reader.get(Node, key) is None}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Schedules a scan when an object is marked for removal, or when what has kept one changes."""
@@ -54,8 +71,11 @@ class RemovalLoop:
             self._dirty |= new.pending_delete or new.spec.ingress
         elif isinstance(new, (Secret, Config)):
             self._dirty |= is_obsolete(new)
-        elif new is None and kind is Node:
-            self._removed_nodes.add(object_id)
+        elif new is None and isinstance(old, Node):
+            self._removed_nodes[object_id] = old.description.hostname or object_id
+        elif kind is Cluster:
+            self._removed_nodes |= self._postponed
+            self._postponed = {}
 
     def has_work(self) -> bool:
         """Returns whether anything may be ready for deletion."""
@@ -110,8 +130,8 @@ class RemovalLoop:
             transaction.stage(edited)
 
     def _drop_copies(self, transaction: Transaction) -> None:
-        """Forgets the copies of volumes on removed nodes."""
-        for node_id in self._removed_nodes:
+        """Records the copies of volumes on removed nodes as lost, or forgets them."""
+        for node_id, name in self._removed_nodes.items():
             for copy in transaction.find(VolumeCopy, node_id=node_id):
                 if copy.state == LOST:
                     continue
@@ -121,7 +141,12 @@ class RemovalLoop:
                     transaction.stage(predecessor)
                 if not transaction.has_room():
                     return
-                transaction.stage_delete(VolumeCopy, copy.id)
+                if not is_lost_with_node(transaction, copy):
+                    transaction.stage_delete(VolumeCopy, copy.id)
+                elif is_converted(cluster_of(transaction)):
+                    transaction.stage(as_lost(copy, name))
+                else:
+                    self._postponed[node_id] = name
         self._removed_nodes.clear()
 
     def _delete_unless_held(self, transaction: Transaction, item: StoreObject, holder_id: str | None) -> None:

@@ -1,4 +1,4 @@
-"""Ends the waits of services for their dependencies. `releases.dependencies` has the rules.
+"""Ends the waits of services for their dependencies and data. `releases.dependencies` and `data_safety` decide.
 
 A dependency may have thousands of tasks. So its readiness is cached, and only the slots that change are read again.
 """
@@ -8,16 +8,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from orch_manager.control_loops.data_safety.survey import follows_data
+from orch_manager.control_loops.data_safety.writes import wait_for_data
 from orch_manager.control_loops.orchestrator import sharers
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.releases import dependencies
-from orch_manager.releases.pods import pod_obstacle, waiting_together
+from orch_manager.releases.pods import pod_obstacle, rollout_members, waiting_together
 from orch_manager.releases.stops import with_start_checked
+from orch_manager.state.pods import pod_services
+from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
-from orch_model.services.revisions import is_waiting
-from orch_proto.objects_pb2 import WAIT_REASON_START, Node, Service, Task
+from orch_model.services.releases import ROLLING, UNFINISHED
+from orch_model.services.revisions import is_waiting, waits_for_data
+from orch_proto.objects_pb2 import WAIT_REASON_START, Node, Service, Task, Wait
 
 
 class DependencyWaits:
@@ -29,15 +35,22 @@ class DependencyWaits:
         #: The IDs of the services that wait for others, by the name of each dependency.
         self._waiting: dict[str, dict[str, None]] = {}
         self._readiness: dict[str, dependencies.Readiness] = {}
+        #: The IDs of the services that wait for the move of a volume.
+        self._awaiting_data: dict[str, None] = {}
+        #: The IDs of the services whose rollout was found to stay with its data, until they change.
+        self._near_data: set[str] = set()
 
     def add(self, service: Service) -> None:
         """Notes what a service waits for, if it waits."""
+        if waits_for_data(service):
+            self._awaiting_data[service.id] = None
         if is_waiting(service):
             for dependency in service.spec.depends_on:
                 self._waiting.setdefault(dependency.service, {})[service.id] = None
 
     def remove(self, service: Service) -> None:
         """Undoes `add`."""
+        self._awaiting_data.pop(service.id, None)
         for name in {item.service for item in service.spec.depends_on} & self._waiting.keys():
             self._waiting[name].pop(service.id, None)
             if not self._waiting[name]:
@@ -48,6 +61,10 @@ class DependencyWaits:
         if name in self._waiting:
             self.woken.update(self._waiting[name])
 
+    def wake_for_data(self) -> None:
+        """Adds the services that wait for a volume to `woken`, after a change to a copy or a node."""
+        self.woken.update(self._awaiting_data)
+
     def touch(self, service_id: str, slot: Slot) -> None:
         """Notes that a task of a slot, or its node, has changed."""
         if readiness := self._readiness.get(service_id):
@@ -56,6 +73,19 @@ class DependencyWaits:
     def forget_readiness(self, service_id: str) -> None:
         """Makes the next check read all slots of a service."""
         self._readiness.pop(service_id, None)
+        self._near_data.discard(service_id)
+
+    def hold_for_data(self, transaction: Transaction, service: Service) -> None:
+        """Makes a rollout wait if it would take tasks away from their data, however it has begun."""
+        if is_waiting(service) or service.update_status.state not in ROLLING or service.id in self._near_data:
+            return
+        found = _data_obstacle(transaction, service)
+        if found is None:
+            self._near_data.add(service.id)
+            return
+        for member in rollout_members(transaction, service):
+            if member.HasField("previous") and not is_waiting(member):
+                transaction.stage(dependencies.with_obstacle(member, found, transaction.now_unix_ms))
 
     def check(self, transaction: Transaction, service: Service) -> None:
         """Updates or ends the wait of a service, and of its pod."""
@@ -73,8 +103,10 @@ class DependencyWaits:
         if dependencies.is_abandoned(members[0]):
             return
         found = sharers.missing_partner(transaction, members[0])
-        if found is None:
+        if found is None and not waits_for_data(members[0]):  # that wait comes after the dependencies
             found = pod_obstacle(transaction, members, find)
+        if found is None:
+            found = _data_obstacle(transaction, members[0])
         for member in members:
             if found is None or found.message != member.wait.message:
                 transaction.stage(dependencies.with_obstacle(member, found, transaction.now_unix_ms))
@@ -92,6 +124,13 @@ class DependencyWaits:
                 tasks = []  # they must not stand in for those of a node that counts
             readiness.record(service, slot, tasks)
         return service, readiness
+
+
+def _data_obstacle(transaction: Transaction, service: Service) -> Wait | None:
+    if service.update_status.state not in UNFINISHED or service.is_skipped:
+        return None
+    has_data = any(map(follows_data, pod_services(transaction, service)))
+    return wait_for_data(transaction, service) if has_data and is_converted(cluster_of(transaction)) else None
 
 
 def _counts_node(transaction: Transaction, service: Service, node_id: str, tasks: Sequence[Task]) -> bool:

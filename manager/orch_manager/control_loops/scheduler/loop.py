@@ -24,7 +24,7 @@ from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.pods import partner_of
 from orch_model.services.standalone_runs import awaits_start
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task, Volume, VolumeCopy
 
 
 def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
@@ -78,8 +78,8 @@ class Scheduler:
         self._quotas.observe(kind, object_id)
         if kind is Task:
             self._observe_task(object_id, old, new if isinstance(new, Task) else None)
-        elif isinstance(new, Cluster):
-            self._retry()  # a quota may have been raised
+        elif isinstance(new, Cluster | Volume):
+            self._retry()  # a quota may have been raised, or a volume may now have several copies
         elif isinstance(new, Node):
             self._nodes.put_node(new)
             self._retry()
@@ -159,6 +159,7 @@ class Scheduler:
                     added_bytes += task.ByteSize()
         if not chosen:
             return None
+        self._nodes.volumes.read_policies_from(transaction)
         started = time.perf_counter()
         alone, in_pods = split_pods(transaction, chosen)
         admitted, over_quota = self._quotas.admit(transaction, [*in_pods, *alone], self._nodes.volumes)

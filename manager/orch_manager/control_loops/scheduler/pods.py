@@ -49,6 +49,9 @@ def as_one_task(pod: Sequence[Task]) -> Task:
 
 def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
     """Returns a placement of a pod's first task on a node that suits all its tasks. It reserves nothing."""
+    for sharer in pod[1:]:
+        if Affinities(sharer, nodes).for_task(sharer).lost:
+            return _place_as(pod[0], sharer, nodes, now_ms)  # which explains the wait
     whole = as_one_task(pod)
     whole.id = f"+{whole.id[1:]}"  # as long as the real one, which a hostname template may use
     vetoes = dict(veto for sharer in pod[1:] for veto in _vetoes(sharer, nodes))

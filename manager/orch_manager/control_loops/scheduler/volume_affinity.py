@@ -7,6 +7,8 @@ On another node, a task would silently get an empty volume of the same name. So 
 3. another copy that its service can share;
 4. a new copy.
 
+While the volume is lost, it takes only the first. A volume with a backup never gets a second copy.
+
 docs/reference/volumes.md has the rules.
 """
 
@@ -26,10 +28,19 @@ from orch_manager.control_loops.scheduler.filters import (
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Site, User
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import DIVERGED, LEFT_BEHIND, SUPERSEDED, UNUSED, is_replica, local_volumes
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    DIVERGED,
+    LEFT_BEHIND,
+    LOST,
+    SUPERSEDED,
+    UNUSED,
+    is_replica,
+    local_volumes,
+)
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
-from orch_model.volumes.copies import export_command
+from orch_model.volumes.copies import export_command, loss_advice
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Refusal, Task, VolumeCopy
 
@@ -41,6 +52,11 @@ _RULES: Final = tuple(
 )
 
 
+def broken_rule(requirements: Requirements, info: NodeInfo) -> str:
+    """Returns why a service may not use a node, whatever the node's state and load, or an empty string."""
+    return next(filter(None, (rule(requirements, info) for rule in _RULES)), "")
+
+
 @dataclass(frozen=True, slots=True)
 class Affinity:
     """Where a task's volumes allow it to run."""
@@ -49,11 +65,15 @@ class Affinity:
     needs: tuple[tuple[str, frozenset[str]], ...] = ()
     #: Some of that data belongs to the task's own replica.
     is_own: bool = False
+    #: If the first of these volumes was lost with its node, says so.
+    lost: str = ""
 
     @property
     def node_ids(self) -> list[str]:
         """The nodes that have all the data."""
-        return sorted(frozenset.intersection(*(nodes for _, nodes in self.needs))) if self.needs else []
+        if self.lost or not self.needs:
+            return []
+        return sorted(frozenset.intersection(*(nodes for _, nodes in self.needs)))
 
 
 class _Choice:
@@ -64,6 +84,7 @@ class _Choice:
         self._infos = nodes.infos
         self._name = example.service_name if is_replica(example) else ""
         self._sites = [site for site in nodes.volumes.sites(volume) if site.node_id in nodes.infos]
+        self._is_single = nodes.volumes.has_backup(volume)
         #: A service that has made a copy for itself gives each further replica a copy too.
         self._has_private_copy = any(map(self._is_private, self._sites))
         #: The nodes where other services have a replica with each number.
@@ -83,6 +104,8 @@ class _Choice:
     @cached_property
     def common(self) -> frozenset[str]:
         """The nodes for slots without a counterpart in another service."""
+        if self._is_single:
+            return frozenset(site.node_id for site in self._sites)
         if self._has_private_copy or not self._sites:
             return frozenset()
         # The copy of a replica outranks that of a global task, and both outrank one that belongs to no service.
@@ -109,7 +132,7 @@ class _Choice:
 
     def _is_allowed(self, site: Site) -> bool:
         info = self._infos[site.node_id]
-        return not self._is_full(site) and not any(rule(self._requirements, info) for rule in _RULES)
+        return not self._is_full(site) and not broken_rule(self._requirements, info)
 
 
 class Affinities:
@@ -128,14 +151,25 @@ class Affinities:
         """Returns the nodes with the data that a task means: its replica's own copy, or else that of other users."""
         needs = []
         is_own = False
+        lost = ""
         for volume in self._volumes:
             own = self._nodes.volumes.own_node(volume, task)
             if own in self._nodes.infos and (self._follows_data or self._follows_transfer(task, volume, own)):
                 needs.append((volume, frozenset({own})))
                 is_own = True
+            elif self._follows_data and (copy := self._lost.get(volume)):
+                needs.insert(0, (volume, frozenset({copy.node_id})))
+                lost = f"volume {volume} was lost with {copy.node_name or 'its node'}; {loss_advice(volume)}"
             elif self._follows_data and (nodes := self._choice(volume).nodes_for(task.slot)):
                 needs.append((volume, nodes))
-        return Affinity(tuple(needs), is_own)
+        return Affinity(tuple(needs), is_own, lost)
+
+    @cached_property
+    def _lost(self) -> dict[str, VolumeCopy]:
+        """The lost copies, by volume. The record of a removed node's copy stays current for a moment."""
+        copies = (copy for volume in self._volumes for copy in self._nodes.volumes.copies(volume).values())
+        gone = (copy for copy in copies if copy.node_id not in self._nodes.infos)
+        return {copy.volume: copy for copy in gone if copy.state in (CURRENT, LOST)}
 
     @cached_property
     def _copies(self) -> list[VolumeCopy]:
@@ -191,6 +225,8 @@ class Affinities:
         wishes = [{key for key in infos if not first_violated(user.constraints, infos[key].node)} for user in users]
         wishes += [{site.node_id for site in index.sites(volume)} for user in users for volume in sorted(user.volumes)]
         wishes.append({key for key in created if service_id not in infos[key].by_service})
+        if any(map(index.has_backup, self._volumes)):
+            wishes.insert(0, infos.keys() - self.blocked.keys())  # one task goes ahead, and the others join it
         if not any(wishes):
             return []
         best = {key for key, info in infos.items() if not first_rejection(self._requirements, info).reason}
@@ -208,6 +244,8 @@ class Affinities:
             # An import into a new volume has no data to wait for yet.
             filling = (copy for copy in self._copies if copy.state == UNUSED and copy.HasField("hold"))
             return next((f"waiting: {self.held[copy.node_id]}" for copy in filling if self._follows_data), "")
+        if affinity.lost:
+            return f"waiting: {next(iter(self.held.values()), affinity.lost)}"
         if not affinity.node_ids:
             return self._conflict(affinity)
         if is_standalone(task) and len(affinity.node_ids) > 1:
@@ -218,6 +256,9 @@ class Affinities:
 
     def refusals(self, affinity: Affinity) -> list[Refusal]:
         """Returns what the filters have against the nodes with a waiting task's data."""
+        if affinity.lost:
+            volume, holders = affinity.needs[0]
+            return [refusal("lost", "lost with its node", sorted(holders), volume)]
         infos = (self._nodes.infos[node_id] for node_id in affinity.node_ids[: defaults.TASK_REFUSALS])
         rejections = {info.node.id: first_rejection(self._requirements, info) for info in infos}
         return [refusal(*each, [key], affinity.needs[0][0]) for key, each in rejections.items() if each.reason]
@@ -284,8 +325,11 @@ class Affinities:
         node = self._name(info.node.id)
         move = f"orch volume move {volumes[0]} NODE"
         waiting = f"waiting for volume {', '.join(volumes)} on {info.node.description.hostname or node}"
+        saved = list(filter(self._nodes.volumes.has_backup, volumes))
         if name == "ready":
             leave = f"to start elsewhere without the data: orch node drain --force {node}"
+            if saved:
+                leave = f"to go on from its last backup: orch volume restore {saved[0]}"
             state = f"{reason}; to move the data: {move}" if task_states.node_is_up(info.node) else "down"
             return f"{waiting}, which is {state}; {leave}"
         if is_stopping:
@@ -293,5 +337,5 @@ class Affinities:
         if is_standalone(task) and name == "constraint":
             advice = f"run the container there: orch run --node {node} ...; or use orch volume export or {move}"
             return f"the data of volume {', '.join(volumes)} is on {node}; {advice}"
-        leave = "" if is_standalone(task) else "; to start elsewhere without it, set x-orch.volume: any"
+        leave = "" if is_standalone(task) or saved else "; to start elsewhere without it, set x-orch.volume: any"
         return f"{waiting} ({reason}); to move the data: {move}{leave}"

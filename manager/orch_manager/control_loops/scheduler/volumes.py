@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from orch_manager.state import task_states
+from orch_manager.state.backups import policy_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     has_started,
@@ -15,6 +16,7 @@ from orch_manager.state.volume_copies import (
     stays_with_volumes,
     volume_sources,
 )
+from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import constraints_of
 from orch_model.services.modes import is_global
 from orch_model.services.task_counts import is_on_node
@@ -66,6 +68,15 @@ class VolumeIndex:
         self._by_service: dict[str, User] = {}
         #: The IDs of the services with volumes that are being removed.
         self.leaving: set[str] = set()
+        self._policies: StoreReader | None = None
+
+    def read_policies_from(self, reader: StoreReader) -> None:
+        """Sets the state that `has_backup` consults."""
+        self._policies = reader
+
+    def has_backup(self, volume: str) -> bool:
+        """Returns whether a volume is backed up. It then has one copy, which all its users share."""
+        return self._policies is not None and policy_of(self._policies, volume) is not None
 
     def put_service(self, service_id: str, service: Service | None) -> None:
         """Indexes the volumes that a service mounts, whether or not it has tasks yet. None removes it."""

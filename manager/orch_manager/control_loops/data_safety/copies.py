@@ -1,0 +1,119 @@
+"""Who depends on the copies of a node, for its drain or removal and for a transfer."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from orch_manager.control_loops.data_safety.survey import Survey, follows_data, may_run
+from orch_manager.state import queries, task_states
+from orch_manager.state.backups import policy_of
+from orch_manager.state.volume_copies import CURRENT, copies_of, copy_on, local_volumes, volume_sources
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import is_standalone
+from orch_model.services.releases import serving_specs
+from orch_model.services.revisions import without_candidate
+from orch_model.services.task_counts import is_on_node
+from orch_model.volumes.drivers import ORPHAN_PREFIX
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
+
+
+def users_of_copies(
+    reader: StoreReader, volumes: Collection[str], node_id: str, *, with_hindered: bool = True
+) -> list[Task]:
+    """Returns a task for each container or replica that needs a node's copies, with its service's latest placement.
+
+    The task of a replica that is not on the node now is only an example, and has no ID.
+
+    Args:
+        reader: the cluster state.
+        volumes: the names of the copies.
+        node_id: their node, which may have been removed.
+        with_hindered: also those that own none of the copies, and cannot or will not run there as things are.
+    """
+    names = set(volumes)
+    found = {(task.service_name, task.slot): task for task in _tasks_on_node(reader, names, node_id)}
+    for volume in volumes:
+        for task in _owners(reader, copy_on(reader, volume, node_id) or VolumeCopy()):
+            found.setdefault((task.service_name, task.slot), task)
+    users = list(found.values())
+    # One replica stands for all those of its service that would join it.
+    known = {(task.service_name, *local_volumes(task)) for task in users}
+    survey = Survey(reader)
+    for service in _revisions(reader) if names else ():
+        for replica in survey.replicas(service, names):
+            task = replica.task
+            key = (task.service_name, *local_volumes(task))
+            is_tied = any(volume in names and holders == {node_id} for volume, holders in replica.affinity.needs)
+            if key in known or not is_tied:
+                continue
+            is_excluded = replica.obstacle is not None and not replica.affinity.lost
+            if with_hindered or (may_run(reader, service, task.slot) and not is_excluded):
+                known.add(key)
+                users.append(task)
+    return users
+
+
+def _revisions(reader: StoreReader) -> Iterator[Service]:
+    for service in queries.services(reader):
+        yield service
+        if len(serving_specs(service)) > 1:
+            yield without_candidate(service)
+
+
+def _tasks_on_node(reader: StoreReader, volumes: set[str], node_id: str) -> Iterator[Task]:
+    for task in reader.find(Task, node_id=node_id):
+        # A stopped container needs its volumes for its next run.
+        is_user = is_standalone(task) or (task_states.should_run(task) and is_on_node(task))
+        if not is_user or volumes.isdisjoint(local_volumes(task)):
+            continue
+        if service := reader.get(Service, task.service_id):
+            edited = copy_of(task)
+            edited.spec.placement.CopyFrom(service.spec.task.placement)
+            if is_standalone(task):
+                task_states.pin_to_files(edited, [task])
+            yield edited
+
+
+def _owners(reader: StoreReader, copy: VolumeCopy) -> Iterator[Task]:
+    """Yields a task for each replica that a copy belongs to, if its service still mounts the volume."""
+    for entry in copy.replicas:
+        for service in reader.find(Service, name=entry.service_name):
+            for slot in entry.slots:
+                example = task_states.new_task(service, slot, task_id="", now_ms=0)
+                if copy.volume in local_volumes(example):
+                    yield example
+
+
+def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
+    """Returns whether the removal of a copy's node is a loss that stays on record, and that its users wait for."""
+    if copy.state != CURRENT or copy.volume.startswith(ORPHAN_PREFIX):
+        return False
+    if policy_of(reader, copy.volume) is not None:
+        return True
+    current = (each for each in copies_of(reader, copy.volume) if each.state == CURRENT and each.id != copy.id)
+    others = [each for each in current if reader.get(Node, each.node_id)]
+    if others:
+        # It is one of several separate copies, unless a service has all its replicas on this one.
+        needing = _served_services(reader, copy)
+        for other in others:
+            if needing:
+                needing -= _served_services(reader, other)
+        return bool(needing)
+    owner_ids = {task.service_id for task in _owners(reader, copy)}
+    services = (each for each in queries.services(reader) if not each.pending_delete)
+    users = [each for each in services if each.id in owner_ids or copy.volume in volume_sources(each.spec.task)]
+    if users:
+        return any(map(follows_data, users))
+    was_global = {slot for entry in copy.replicas for slot in entry.slots} == {0}
+    return not was_global
+
+
+def _served_services(reader: StoreReader, copy: VolumeCopy) -> set[str]:
+    """Returns the IDs of the services whose replicas return to a copy. One that is scaled to 0 keeps its first."""
+    found = set()
+    for task in _owners(reader, copy):
+        service = reader.get(Service, task.service_id)
+        if service and follows_data(service) and (task.slot == 1 or may_run(reader, service, task.slot)):
+            found.add(service.id)
+    return found

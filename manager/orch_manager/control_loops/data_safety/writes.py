@@ -1,0 +1,79 @@
+"""What a change to services means for their data: the warnings of the write, and the wait of its rollout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from orch_manager.control_loops.data_safety.survey import Survey, may_run
+from orch_manager.state import task_states
+from orch_manager.state.pods import pod_services
+from orch_manager.state.queries import name_of
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
+from orch_model.services.modes import is_standalone
+from orch_model.services.revisions import without_candidate
+from orch_proto.objects_pb2 import WAIT_REASON_DATA, Service, Task, Wait
+
+
+def data_warnings(reader: StoreReader, written: Iterable[StoreObject]) -> list[str]:
+    """Returns warnings about replicas that cannot run with their data after a write, or that get a separate copy.
+
+    Args:
+        reader: the state before the write.
+        written: the objects that it creates or updates.
+    """
+    state = PendingState(reader)
+    changed = []
+    for item in written:
+        state.set(type(item), item.id, item)
+        if isinstance(item, Service) and not is_standalone(item):
+            changed.append(item)
+    services: dict[str, Service] = {}
+    for service in changed:
+        if service.id not in services:
+            services |= {member.id: member for member in pod_services(state, service)}
+    before, after = Survey(reader), Survey(state)
+    warnings: list[str] = []
+    for service in services.values():
+        if not service.is_retiring:
+            warnings += _warnings(before, after, reader.get(Service, service.id) or Service(), service)
+    return warnings
+
+
+def _warnings(before: Survey, after: Survey, old: Service, new: Service) -> Iterator[str]:
+    replicas = list(after.replicas(new))
+    if obstacle := next((each.obstacle for each in replicas if each.obstacle), None):
+        advice = f"; to continue: {obstacle.move}" if obstacle.move else ""
+        yield f"{name_of(new)} waits for its data: {obstacle.why}{advice}"
+    separate = {(volume, each.task.slot) for each in replicas for volume in each.separate}
+    if separate:
+        separate -= {(volume, each.task.slot) for each in before.replicas(old) for volume in each.separate}
+    for volume in sorted({volume for volume, _ in separate}):
+        yield (
+            f"replicas of {name_of(new)} on different nodes get separate copies of volume {volume}, which start "
+            "empty; to share the data, constrain the service to one node or use a network volume"
+        )
+
+
+def wait_for_data(reader: StoreReader, service: Service) -> Wait | None:
+    """Returns a wait if a rollout would take a replica of a service or its pod away from data that a move can bring."""
+    pod = pod_services(reader, service)
+    earlier = PendingState(reader)
+    for member in pod:
+        if member.HasField("previous"):
+            earlier.set(Service, member.id, without_candidate(member))
+    before, after = Survey(earlier), Survey(reader)
+    for member in pod:
+        away = {each.task.slot: each.obstacle for each in after.replicas(member) if each.obstacle}
+        if not away:
+            continue
+        old = earlier.get(Service, member.id) or member
+        stranded = {each.task.slot for each in before.replicas(old) if each.obstacle}
+        for slot, obstacle in away.items():
+            serves = any(map(task_states.is_serving, reader.find(Task, slot=(pod[0].id, slot))))
+            has_something_to_lose = serves or (slot not in stranded and may_run(reader, member, slot))
+            if obstacle.move and has_something_to_lose:
+                message = f"waits for its data: {obstacle.why}; to continue: {obstacle.move}"
+                return Wait(reason=WAIT_REASON_DATA, message=message)
+    return None
