@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from typing import Any
 
 from orch_manager.api.volume_transfers import planning
@@ -14,6 +15,7 @@ from orch_manager.state.volume_copies import (
     SUPERSEDED,
     UNUSED,
     copy_on,
+    lost_copies,
 )
 from orch_model.volumes.copies import must_keep
 from orch_proto import node_pb2 as calls
@@ -70,8 +72,11 @@ class Import(Transfer):
         if not source and holders:
             option = "--replaces" if target else "--node"
             source = target if target in holders else self._only(holders, option)
+        lost = next((copy.node_id for copy in lost_copies(self._store, name)), "")
         if not source and not target:
-            suitable = await self._read(planning.suitable_targets, self._what, [name], "")
+            suitable = await self._read(planning.suitable_targets, self._what, [name], lost)
+            if lost:
+                suitable = await self._read(planning.beside_companions, name, lost, suitable)
             own = self._own_node()
             target = own if own in suitable else suitable[0]
         plan = Plan(self._what, (name,), source or target, target or source, self._request.force, is_import=True)
@@ -89,6 +94,8 @@ class Import(Transfer):
             raise FailedPrecondition(self._what, f"node {self._name(plan.target)} is down", advice)
         await self._check(plan)
         await self._check_companions(plan)
+        if lost:
+            await self._read(planning.check_target, replace(plan, source=lost))
         return plan
 
     def _own_node(self) -> str:

@@ -13,7 +13,15 @@ from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import pod_services
-from orch_manager.state.volume_copies import CURRENT, copy_on, local_volumes, node_name, require_deletable, require_room
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    copy_on,
+    current_copies,
+    local_volumes,
+    node_name,
+    require_deletable,
+    require_room,
+)
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
@@ -153,6 +161,13 @@ def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str
                 f"cannot move volume {volume}", why, "remove those services, then move each volume"
             )
     return tuple(group)
+
+
+def beside_companions(reader: StoreReader, volume: str, lost_node_id: str, targets: list[str]) -> list[str]:
+    """Narrows the targets for a lost volume to those where another volume of its users is already, if any."""
+    needed = {name for task in dependents(reader, [volume], lost_node_id) for name in local_volumes(task)}
+    holders = {copy.node_id for name in needed for copy in current_copies(reader, name)}
+    return [node_id for node_id in targets if node_id in holders] or targets
 
 
 def is_bound_to_node(reader: StoreReader, volume: str, node_id: str) -> bool:

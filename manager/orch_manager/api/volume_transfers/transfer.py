@@ -38,13 +38,14 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
 from orch_model.services.restart import stop_wait_ms
+from orch_model.services.revisions import is_waiting
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import RelayCall, RelayOutput, TransferredVolume
-from orch_proto.objects_pb2 import Node, Task
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.audit_wording import transfer_name
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import (
@@ -272,6 +273,10 @@ class Transfer(ABC):
                 problem = f"{planning.names([task])} has not started: {task.status.error or task.status.message}"
                 if not task.slot:  # the task of a global service, whose copy was replaced
                     await self._warn(problem)
+                    continue
+                service = self._store.get(Service, task.service_id)
+                if service and is_waiting(service) and task.status.unschedulable:  # the node suits only its candidate
+                    await self._warn(f"{task.service_name} has not started yet: its release {service.wait.message}")
                     continue
                 what = f"volume {', '.join(plan.volumes)} is now on {target}, but its users are not running"
                 raise FailedPrecondition(what, problem, f"see orch ps {task.service_name}")
