@@ -172,6 +172,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(),
     ),
     "scaling-splits-volume": (Shape(replicas=1, volume=True), Deploy(), Scale(2)),
+    "stable-revision-splits-volume": (Shape(replicas=1, volume=True), Deploy(), Deploy("unplaceable"), Scale(2)),
     "autoscaling-splits-volume": (Shape(replicas=1, route=True, autoscale=True, volume=True), Deploy(), Visit(100)),
     "drain-strands-idle-service": (
         Shape(replicas=1, route=True, idle=True, volume=True),

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from orch_manager.control_loops.data_safety.survey import Survey, follows_data, may_run
+from orch_manager.control_loops.data_safety.survey import Survey, follows_data, may_run, serving_revisions
 from orch_manager.state import queries, task_states
 from orch_manager.state.backups import policy_of
 from orch_manager.state.volume_copies import CURRENT, copies_of, copy_on, local_volumes, volume_sources
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import serving_specs
-from orch_model.services.revisions import without_candidate
 from orch_model.services.task_counts import is_on_node
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
@@ -32,6 +30,8 @@ def users_of_copies(
         with_hindered: also those that own none of the copies, and cannot or will not run there as things are.
     """
     names = set(volumes)
+    if not names:
+        return []
     found = {(task.service_name, task.slot): task for task in _tasks_on_node(reader, names, node_id)}
     for volume in volumes:
         for task in _owners(reader, copy_on(reader, volume, node_id) or VolumeCopy()):
@@ -40,7 +40,8 @@ def users_of_copies(
     # One replica stands for all those of its service that would join it.
     known = {(task.service_name, *local_volumes(task)) for task in users}
     survey = Survey(reader)
-    for service in _revisions(reader) if names else ():
+    revisions = (each for service in queries.services(reader) for each in serving_revisions(service))
+    for service in revisions:
         for replica in survey.replicas(service, names):
             task = replica.task
             key = (task.service_name, *local_volumes(task))
@@ -52,13 +53,6 @@ def users_of_copies(
                 known.add(key)
                 users.append(task)
     return users
-
-
-def _revisions(reader: StoreReader) -> Iterator[Service]:
-    for service in queries.services(reader):
-        yield service
-        if len(serving_specs(service)) > 1:
-            yield without_candidate(service)
 
 
 def _tasks_on_node(reader: StoreReader, volumes: set[str], node_id: str) -> Iterator[Task]:

@@ -18,6 +18,8 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_copies import copies_of, local_volumes, node_name, stays_with_volumes, volume_sources
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, most_tasks
+from orch_model.services.releases import serving_specs
+from orch_model.services.revisions import without_candidate
 from orch_proto.objects_pb2 import Node, Service, Task
 
 
@@ -49,6 +51,11 @@ def follows_data(service: Service) -> bool:
     return not service.pending_delete and not is_global(service) and stays_with_volumes(service.spec.task)
 
 
+def serving_revisions(service: Service) -> list[Service]:
+    """Returns a service and, while its stable revision can still get tasks, the service as that revision has it."""
+    return [service, without_candidate(service)] if len(serving_specs(service)) > 1 else [service]
+
+
 def may_run(reader: StoreReader, service: Service, slot: int) -> bool:
     """Returns whether a slot has a task, or can get one without a change to its service's spec."""
     runs_once = (is_job(service) and not is_scheduled(service)) or service.has_completed or is_standalone(service)
@@ -61,6 +68,11 @@ def may_run(reader: StoreReader, service: Service, slot: int) -> bool:
 def _most_slots(reader: StoreReader, service: Service) -> int:
     owner = pod_services(reader, service)[0]
     return owner.spec.mode.replicated_job.total_completions or most_tasks(owner.spec)
+
+
+def _most_per_node(service: Service) -> int:
+    """Returns how many replicas fit on one node, or 0 if there is no limit."""
+    return 1 if any(host_ports(service.spec.endpoint.ports)) else service.spec.task.placement.max_replicas_per_node
 
 
 def _example(service: Service, slot: int) -> Task:
@@ -138,10 +150,11 @@ class Survey:
         return next(filter(None, (broken_rule(each, self._nodes.infos[node_id]) for each in rules)), "")
 
     def _spreads(self, owner: Service, rules: tuple[Requirements, ...]) -> bool:
-        """Returns whether replicas may end up on several nodes. An autoscaler also uses those that join later."""
+        """Returns whether replicas may end up on several nodes. Those that come or fit later may use new ones."""
         if is_job(owner):
             return False
-        may_use_new_nodes = owner.spec.HasField("autoscale") and not any(each.constraints for each in rules)
+        may_start_later = owner.spec.HasField("autoscale") or _most_per_node(owner) > 0
+        may_use_new_nodes = may_start_later and not any(each.constraints for each in rules)
         return may_use_new_nodes or len(self._suitable_nodes(rules)) > 1
 
     def _starts_copy(self, service: Service, task: Task, volume: str, affinity: Affinity) -> bool:
@@ -153,8 +166,7 @@ class Survey:
         holders = dict(affinity.needs).get(volume)
         if holders is None:
             return not affinity.needs  # another volume keeps the replicas together
-        per_node = 1 if any(host_ports(service.spec.endpoint.ports)) else task.spec.placement.max_replicas_per_node
-        return 0 < per_node * len(index.sites(volume)) < task.slot
+        return 0 < _most_per_node(service) * len(index.sites(volume)) < task.slot
 
     def _obstacle(self, affinity: Affinity, rules: tuple[Requirements, ...]) -> Obstacle | None:
         if affinity.lost:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from orch_manager.control_loops.data_safety.survey import Survey, may_run
+from orch_manager.control_loops.data_safety.survey import Survey, may_run, serving_revisions
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
@@ -42,18 +42,22 @@ def data_warnings(reader: StoreReader, written: Iterable[StoreObject]) -> list[s
 
 
 def _warnings(before: Survey, after: Survey, old: Service, new: Service) -> Iterator[str]:
-    replicas = list(after.replicas(new))
-    if obstacle := next((each.obstacle for each in replicas if each.obstacle), None):
+    if obstacle := next((each.obstacle for each in after.replicas(new) if each.obstacle), None):
         advice = f"; to continue: {obstacle.move}" if obstacle.move else ""
         yield f"{name_of(new)} waits for its data: {obstacle.why}{advice}"
-    separate = {(volume, each.task.slot) for each in replicas for volume in each.separate}
+    separate = _separate_copies(after, new)
     if separate:
-        separate -= {(volume, each.task.slot) for each in before.replicas(old) for volume in each.separate}
+        separate -= _separate_copies(before, old)
     for volume in sorted({volume for volume, _ in separate}):
         yield (
             f"replicas of {name_of(new)} on different nodes get separate copies of volume {volume}, which start "
             "empty; to share the data, constrain the service to one node or use a network volume"
         )
+
+
+def _separate_copies(survey: Survey, service: Service) -> set[tuple[str, int]]:
+    replicas = (each for revision in serving_revisions(service) for each in survey.replicas(revision))
+    return {(volume, each.task.slot) for each in replicas for volume in each.separate}
 
 
 def wait_for_data(reader: StoreReader, service: Service) -> Wait | None:
