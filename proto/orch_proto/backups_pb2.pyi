@@ -370,7 +370,7 @@ class BackupCall(_message.Message):
         STEP_LOAD_IMAGE: BackupCall._Step.ValueType  # 6
         """Loads the image in `backup_ids`, and checks it against `description`."""
         STEP_FORGET: BackupCall._Step.ValueType  # 7
-        """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left."""
+        """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left of the state."""
         STEP_CHECK: BackupCall._Step.ValueType  # 8
         """Reads and verifies everything."""
         STEP_CREATE_MARKER: BackupCall._Step.ValueType  # 20
@@ -393,7 +393,7 @@ class BackupCall(_message.Message):
     STEP_LOAD_IMAGE: BackupCall.Step.ValueType  # 6
     """Loads the image in `backup_ids`, and checks it against `description`."""
     STEP_FORGET: BackupCall.Step.ValueType  # 7
-    """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left."""
+    """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left of the state."""
     STEP_CHECK: BackupCall.Step.ValueType  # 8
     """Reads and verifies everything."""
     STEP_CREATE_MARKER: BackupCall.Step.ValueType  # 20

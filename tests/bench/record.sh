@@ -23,6 +23,7 @@ declare -A benchmarks=(
   [container-series]='container_series.py'
   [build]='build.py'
   [image-pull]='image_pull.py 3'
+  [backup]='backup.py'
   [volumes]='volume_transfer.py'
   [docker-api]='docker_api.py'
   [commits]='raft_etcd.py --rounds 5'

@@ -114,7 +114,7 @@ def peak_memory(playground: Playground, command: str) -> dict[str, int]:
             pids = [("client", client.pid), *((name, each.pid) for name, each in fixed)]
             for _, daemon in fixed[1:]:
                 children = Path(f"/proc/{daemon.pid}/task/{daemon.pid}/children").read_text().split()
-                pids += [("helper", int(pid)) for pid in children if "archive_helper" in str(command_line(int(pid)))]
+                pids += [("helper", int(pid)) for pid in children if "_helper" in str(command_line(int(pid)))]
             for name, pid in pids:
                 with suppress(OSError):
                     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])

@@ -59,6 +59,10 @@ FULL: Final = Fault(
     "give it more space, then run: orch backup run",
     "no space left|quota ?exceeded|exceed.* quota|insufficient storage|storage ?full|minimum free d|cap exceeded",
 )
+#: SFTP has no status for a full disk, and restic 0.14 does not ask for the free space.
+SFTP_FULL: Final = Fault(
+    FULL.code, "a write has failed, probably because the backup target is full", FULL.advice, r"save\(.*ssh_fx_failure"
+)
 UNKNOWN_HOST_KEY: Final = Fault(
     "PERMISSION_DENIED",
     "the SFTP server's key is not among the known hosts",
@@ -107,8 +111,8 @@ DAMAGED: Final = Fault(
 OTHER: Final = Fault("FAILED_PRECONDITION", "restic has failed", "check the target and its free space, and try again")
 #: Causes come before their effects: to restic, data that it cannot fetch is damaged.
 _FAULTS: Final = (
-    NO_PASSWORD, LOCKED, NODE_FULL, FULL, UNKNOWN_HOST_KEY, UNTRUSTED, DENIED, UNREACHABLE, WRONG_KEY, NO_REPOSITORY,
-    NO_BACKUP, DAMAGED,
+    NO_PASSWORD, LOCKED, NODE_FULL, FULL, SFTP_FULL, UNKNOWN_HOST_KEY, UNTRUSTED, DENIED, UNREACHABLE, WRONG_KEY,
+    NO_REPOSITORY, NO_BACKUP, DAMAGED,
 )  # fmt: skip
 #: restic's own words would add nothing to these.
 _SELF_EXPLANATORY: Final = (NO_PASSWORD, WRONG_KEY, NO_REPOSITORY, NO_BACKUP, UNKNOWN_HOST_KEY)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import signal
+import subprocess
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import IO, Final
 
@@ -104,7 +107,8 @@ async def run(target: BackupTarget, repository: Repository, command: Command) ->
         RelayFailed: it has failed, or restic is not installed.
     """
     errors: deque[str] = deque(maxlen=_ERROR_LINES)
-    async with _started(_launch(target, repository, command), command.input) as process:
+    launch = await asyncio.to_thread(_launch, target, repository, command)
+    async with _started(launch, command.input) as process:
         assert process.stdout is not None
         assert process.stderr is not None
         readers = [
@@ -224,8 +228,20 @@ def _program(name: str, package: str) -> str:
     return os.path.realpath(path)
 
 
+@cache  # a refusal is not cached
+def _require_version(program: str) -> None:
+    """Refuses a restic that cannot read compressed repositories, such as that of Ubuntu 22.04."""
+    output = subprocess.run([program, "version"], capture_output=True, text=True, check=False, timeout=60).stdout
+    found = re.match(r"restic (\d+)\.(\d+)", output)
+    if found is None or (int(found[1]), int(found[2])) < (0, 14):
+        why = f"{program} is not restic 0.14 or later"
+        raise RelayFailed("FAILED_PRECONDITION", why, "install a later release there as /usr/local/bin/restic")
+
+
 def _launch(target: BackupTarget, repository: Repository, command: Command) -> launcher.Launch:
-    arguments = [_program("restic", "restic"), *command.arguments]
+    program = _program("restic", "restic")
+    _require_version(program)
+    arguments = [program, *command.arguments]
     if not command.writes:
         arguments.append("--no-lock")
     files = {"/etc/passwd": f"{USER}:x:0:0::/nonexistent:/bin/false\n".encode()}

@@ -23,7 +23,7 @@ from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_pr
 from orch_agent.volumes.snapshots.interface import Snapshotter
 from orch_agent.volumes.unpacking import require_space
 from orch_images.store import ImageStore
-from orch_model.backups.repositories import volume_of
+from orch_model.backups.repositories import STATE, volume_of
 from orch_proto.backups_pb2 import BackupCall, SavedBackup
 from orch_proto.node_pb2 import ImageTransfer, RelayOutput, RelayResult
 
@@ -163,7 +163,8 @@ async def _forget(call: BackupCall, repository: ResticRepository) -> list[SavedB
         await repository.keep_only(call.keep)
     if call.prune:
         await repository.prune()
-    return await repository.backups()
+    # Each command spends half a second on the password, and the leader needs only this list.
+    return await repository.backups() if repository.name == STATE else []
 
 
 def _only(ids: Sequence[str]) -> str:

@@ -1,0 +1,95 @@
+"""What a node decides about backups without running restic."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from orch_agent.backups import failures, restic
+from orch_agent.backups.locks import ResticLock, stale_after_s
+from orch_agent.backups.repository import ResticRepository
+from orch_agent.backups.service import BackupCalls
+from orch_agent.errors import RelayFailed
+from orch_model.backups.targets import target_problem
+from orch_proto.backups_pb2 import BackupCall, BackupTarget, Repository, SavedBackup
+from orch_proto.node_pb2 import RelayInput
+
+SSH: dict[str, Any] = {"ssh_key": b"PRIVATE KEY", "known_hosts": "host key"}
+DIRECTORY = BackupTarget(url="/mnt/backups")
+STATE = Repository(name="state", password="key")
+
+
+@pytest.mark.parametrize(
+    ("target", "is_valid"),
+    [
+        (DIRECTORY, True),
+        (BackupTarget(url="s3:s3.example.com/bucket/path"), True),
+        (BackupTarget(url="s3:https://[2001:db8::1]:9000/bucket"), True),
+        (BackupTarget(url="sftp:ann@host:backups", **SSH), True),
+        (BackupTarget(url="sftp://ann@host:22//srv", **SSH), True),
+        (BackupTarget(url="/"), False),
+        (BackupTarget(url="/mnt/.."), False),
+        (BackupTarget(url="rclone:remote:"), False),
+        (BackupTarget(url="s3:https://host"), False),
+        (BackupTarget(url="s3:https://ann:hunter2@host/bucket"), False),
+        (BackupTarget(url="s3:host/bucket", environment={"RESTIC_PASSWORD_COMMAND": "hunter2"}), False),
+        (BackupTarget(url="sftp:ann@-oProxyCommand:path", **SSH), False),
+        (BackupTarget(url="sftp:ann@host:backups"), False),
+    ],
+)
+def test_targets(*, target: BackupTarget, is_valid: bool) -> None:
+    """A target cannot make restic run a program, and its refusal quotes no secret."""
+    problem = target_problem(target)
+    assert (not problem) == is_valid
+    assert "hunter2" not in problem
+
+
+def test_stale_locks() -> None:
+    """Another node gets time to end its restic. A person's lock stays until it expires."""
+    now = datetime(2026, 1, 1, tzinfo=UTC)
+    assert stale_after_s(ResticLock(now, username=restic.USER), now, has_exited=True) == 0
+    assert stale_after_s(ResticLock(now, username=restic.USER), now, has_exited=False)
+    assert stale_after_s(ResticLock(now, username="root"), now, has_exited=False) is None
+    assert stale_after_s(ResticLock(now, username="root"), now + timedelta(hours=1), has_exited=False) == 0
+
+
+def test_an_outage_is_not_damage() -> None:
+    """A check that loses its connection does not declare the repository damaged."""
+    lines = ["pack 12 failed to download: dial tcp: connection refused", "Fatal: repository contains errors"]
+    assert failures.explain(lines).fault is failures.UNREACHABLE
+
+
+def test_a_cut_state_is_not_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the leader hangs up before the end of the data, restic never starts."""
+    run = AsyncMock()
+    monkeypatch.setattr(restic, "run", run)
+    client = AsyncMock()
+    client.next_input.side_effect = [RelayInput(data=b"half"), None]
+    call = BackupCall(step=BackupCall.STEP_SAVE_STATE, target=DIRECTORY, repositories=[STATE])
+    asyncio.run(BackupCalls(Mock(), Mock(), Mock(), tmp_path).serve(call, client))
+    assert client.send.call_args.args[0].error.code == "CANCELLED"
+    run.assert_not_called()
+
+
+def test_an_incomplete_backup_is_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A snapshot that lacks unreadable files must not become the newest backup."""
+    commands = []
+
+    async def run(_target: BackupTarget, _repository: Repository, command: restic.Command) -> None:
+        commands.append(command.arguments)
+        if command.source:
+            output = asyncio.StreamReader()
+            output.feed_data(b'{"snapshot_id": "0123abcd"}\n')
+            output.feed_eof()
+            await command.read_output(output)
+            raise failures.explain(["Warning: at least one source file could not be read"])
+
+    monkeypatch.setattr(restic, "run", run)
+    with pytest.raises(RelayFailed, match="could not be read"):
+        asyncio.run(ResticRepository(DIRECTORY, STATE).save_directory(tmp_path, SavedBackup()))
+    assert commands[-1] == ["forget", "0123abcd"]
