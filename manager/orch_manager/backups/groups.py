@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from orch_manager.api.volume_transfers.planning import dependents
 from orch_manager.backups.steps import StepFailed
+from orch_manager.control_loops.data_safety.copies import users_of_copies
 from orch_manager.state.backups import policy_of
 from orch_manager.state.owners import owner_by_name
+from orch_manager.state.pods import member_examples
 from orch_manager.state.volume_copies import CURRENT, copies_of, known_state, local_volumes, node_name
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
@@ -68,7 +69,9 @@ def group_of(reader: StoreReader, what: str, volume: str) -> Group:
     members = [copies[0]]
     policies = [policy]
     for member in members:  # the list grows, because a member may have other users
-        mounted = {name for task in dependents(reader, [member.volume], node_id) for name in local_volumes(task)}
+        tasks = users_of_copies(reader, [member.volume], node_id)
+        tasks += [example for task in tasks for example in member_examples(reader, task)]
+        mounted = {name for task in tasks for name in local_volumes(task)}
         for name in sorted(mounted.difference(each.volume for each in members)):
             policy = policy_of(reader, name)
             copies = usable_copies(reader, name)

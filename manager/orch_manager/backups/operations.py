@@ -19,6 +19,7 @@ from orch_manager.backups.steps import BackupSteps, Cause, Reporter, StepFailed,
 from orch_manager.clock import Clock
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.releases.local_images import local_images
+from orch_manager.state.backups import policy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
@@ -205,7 +206,7 @@ class BackupOperations:
             report(RelayOutput(saved=backups[-1]))
         elif not record.HasField("last") and not record.HasField("damage"):
             raise NotFound(what, "the target has none", "see orch backup ls")
-        elif volume_of(repository) and not record.due_at_unix_ms:
+        elif volume_of(repository) and policy_of(self._store, volume_of(repository)) is None:
             # Deleting its repository is the way to get rid of a removed volume's backups.
             await records.write(self._store, what, settings, lambda each: each.delete(BackupRecord, repository))
             report(RelayOutput(warning=f"the target no longer has backups of {subject_of(repository)}"))

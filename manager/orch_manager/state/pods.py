@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
@@ -39,6 +41,15 @@ def pod_services(reader: StoreReader, service: Service) -> list[Service]:
     for member in members:  # the list grows, so sharers of sharers are found too
         members += [item for item in sharers(reader, member.spec) if item.spec.annotations.name not in chain]
     return members
+
+
+def member_examples(reader: StoreReader, task: Task) -> Iterator[Task]:
+    """Yields a task for each service of a task's pod. They have no ID if that task has none."""
+    service = reader.get(Service, task.service_id)
+    if service is None:
+        return
+    for member in pod_services(reader, service):
+        yield task_states.new_task(member, task.slot, task_id=f"{task.id}/{member.id}" if task.id else "", now_ms=0)
 
 
 def running_members(reader: StoreReader, owner: Service) -> list[Service]:

@@ -12,7 +12,7 @@ from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
-from orch_manager.state.pods import pod_services
+from orch_manager.state.pods import member_examples
 from orch_manager.state.volume_copies import (
     CURRENT,
     copy_on,
@@ -130,18 +130,9 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
     for task in users_of_copies(reader, volumes, node_id, with_hindered=False):
         found.setdefault((task.service_name, task.slot), task)
     for task in list(found.values()):
-        for member in _pod_members(reader, task):
+        for member in member_examples(reader, task):
             found.setdefault((member.service_name, member.slot), member)
     return list(found.values())
-
-
-def _pod_members(reader: StoreReader, task: Task) -> Iterator[Task]:
-    """Yields a task for each service of a task's pod. They have no ID if that task has none."""
-    service = reader.get(Service, task.service_id)
-    if service is None:
-        return
-    for member in pod_services(reader, service):
-        yield task_states.new_task(member, task.slot, task_id=f"{task.id}/{member.id}" if task.id else "", now_ms=0)
 
 
 def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str, ...]:
