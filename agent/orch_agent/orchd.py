@@ -28,7 +28,7 @@ from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNo
 from orch_agent.daemon.directories import acquire_lock, ensure_tmpfs
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
-from orch_agent.daemon.manager_state import create_state, restore_state, uses_etcd
+from orch_agent.daemon.manager_state import StateBackup, create_state, restore_state, uses_etcd
 from orch_agent.daemon.options import DaemonOptions, read_options
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
@@ -110,7 +110,7 @@ class Orchd:
         policy = DaemonPolicy(lambda: self._member.agent.local_view.teams() if self._member else {})
         server = servers.new_server(interceptors=[Authorization(policy)])
         LocalControlService(lambda: self._member.agent.local_view if self._member else None).add_to(server)
-        daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
+        daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self, self._options), server)
         await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=servers.SOCKET_GROUP)
         open_node_sockets(self._gateway, self._options.run_dir, servers.SOCKET_GROUP, self._options.docker_tls)
         log.info("orchd.started", hostname=self.hostname, state_dir=self._options.state_dir)
@@ -318,12 +318,12 @@ class Orchd:
             await member.wait_for_manager("recovery has not completed yet")
             return daemon.RecoverClusterResponse(node_id=membership.node_id, cluster_id=membership.cluster_id)
 
-    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> NodeMembership:
+    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: StateBackup) -> NodeMembership:
         """Restores a cluster from a backup, with this node as its only manager.
 
         Args:
             request: the addresses and the datastore, as for a new cluster.
-            backup: the complete backup file.
+            backup: what to restore.
 
         Raises:
             FailedPrecondition: the node is already in a cluster.

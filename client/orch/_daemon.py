@@ -17,6 +17,7 @@ from orch._connection.ssh import ssh_channel
 from orch._connection.targets import daemon_socket, find_target
 from orch._datastore import Datastore, FilePath, absolute_path
 from orch_proto import daemon_pb2 as daemon
+from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ClusterSpec, NodeAvailability
 from orch_rpc.channels import unix_channel
@@ -162,18 +163,42 @@ class Daemon:
         """
 
         async def requests() -> AsyncIterator[daemon.RestoreClusterRequest]:
-            yield daemon.RestoreClusterRequest(
-                advertise_address=advertise_address,
-                listen_address=listen_address,
-                data_path_address=data_path_address,
-                datastore=datastore.to_spec() if datastore else None,
-                overwrite_datastore=datastore is not None and datastore.overwrite,
-            )
+            yield _restore_options(advertise_address, listen_address, data_path_address, datastore)
             while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
                 yield daemon.RestoreClusterRequest(data=data)
 
         with rpc_errors("restore the cluster"):
             return await self._connection.daemon.RestoreCluster(requests(), timeout=_MEMBERSHIP_TIMEOUT_S)
+
+    async def restore_from(
+        self,
+        target: BackupTarget,
+        recovery_key: str,
+        *,
+        keep_nodes: bool = False,
+        advertise_address: str = "",
+        listen_address: str = "",
+        data_path_address: str = "",
+        datastore: Datastore | None = None,
+    ) -> AsyncGenerator[daemon.RestoreProgress]:
+        """Works like `restore`, with the newest state and the images at a backup target. The last report is the result.
+
+        Unless `keep_nodes` is set, the old nodes are removed and their volumes are lost until `Volumes.restore` brings
+        them back. On a node of that cluster, this only loads the missing images.
+
+        Raises:
+            FailedPrecondition: the target cannot be read, the key is wrong, or the node is in another cluster.
+        """
+        request = daemon.RestoreFromTargetRequest(
+            options=_restore_options(advertise_address, listen_address, data_path_address, datastore),
+            target=target,
+            recovery_key=recovery_key,
+            keep_nodes=keep_nodes,
+        )
+        with rpc_errors("restore the cluster"):
+            async with closing_call(self._connection.daemon.RestoreFromTarget(request)) as reports:
+                async for report in reports:
+                    yield report
 
     async def container_events(self, *, since_unix_ns: int = 0, follow: bool = False) -> AsyncGenerator[ObjectEvent]:
         """Yields the retained events of this node's containers, and with `follow` continues with new ones."""
@@ -182,6 +207,18 @@ class Daemon:
             async with closing_call(self._connection.daemon.ContainerEvents(request)) as events:
                 async for event in events:
                     yield event
+
+
+def _restore_options(
+    advertise_address: str, listen_address: str, data_path_address: str, datastore: Datastore | None
+) -> daemon.RestoreClusterRequest:
+    return daemon.RestoreClusterRequest(
+        advertise_address=advertise_address,
+        listen_address=listen_address,
+        data_path_address=data_path_address,
+        datastore=datastore.to_spec() if datastore else None,
+        overwrite_datastore=datastore is not None and datastore.overwrite,
+    )
 
 
 @asynccontextmanager

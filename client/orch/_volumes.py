@@ -19,6 +19,7 @@ from orch._volume_transfers import outputs, results
 from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
 from orch_proto import node_pb2 as calls
+from orch_proto.backups_pb2 import BackupPolicy
 from orch_proto.control_pb2 import NodeResponse, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
@@ -56,6 +57,11 @@ class Volumes:
         """Returns the copies with data that the cluster has on record, without asking any node."""
         call = NodeCall(volume_list=calls.VolumeListCall(only_recorded=True))
         return _volumes(await ask_nodes(self._connection, call, "list the volumes", node))
+
+    async def backup_policies(self) -> dict[str, BackupPolicy]:
+        """Returns how volumes are backed up, by their names, which may contain ``{{.Task.Slot}}``."""
+        specs = [record.spec for record in await _Records(self._connection).list()]
+        return {spec.annotations.name: spec.backup for spec in specs if spec.HasField("backup")}
 
     async def inspect(self, name: str, *, node: str = "", sizes: bool = False) -> builtins.list[LocalVolume]:
         """Returns each node's copy of a volume, like `list`.

@@ -358,6 +358,7 @@ _ROWS: Final = (
     _write("Daemon/UnlockCluster", Callers.ADMINS, "unlock this manager", _HERE),
     _write("Daemon/RecoverCluster", Callers.ADMINS, "recover the cluster", _HERE),
     _write("Daemon/RestoreCluster", Callers.LOCAL, "restore the cluster from a backup", _HERE),
+    _write("Daemon/RestoreFromTarget", Callers.LOCAL, "restore the cluster from a backup target", _HERE),
     _write("Daemon/Shutdown", Callers.LOCAL, "shut down this node", _HERE),
     # ---- Health --------------------------------------------------------------------------------------
     _read(

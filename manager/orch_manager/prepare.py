@@ -18,6 +18,7 @@ from orch_manager import engines
 from orch_manager.restore import restore, write
 from orch_manager.state.autolock import current_key, format_key
 from orch_model.datastore import InvalidDatastore
+from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_rpc.backups import read_backup
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
@@ -33,8 +34,9 @@ async def _init(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str,
 
 
 async def _restore(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str, str]:
+    target = BackupTarget.FromString(arguments.target.read_bytes()) if arguments.target else None
     with arguments.backup.open("rb") as stream:
-        restored = restore(read_backup(stream), now_unix_ms())
+        restored = restore(read_backup(stream), now_unix_ms(), target=target, only_node=arguments.only_node)
     await write(restored, arguments.state_dir, arguments.advertise_address, spec, overwrite=arguments.overwrite)
     IdentityStore(arguments.identity_dir).save(restored.identity)
     if key := current_key([restored.cluster]):
@@ -76,6 +78,8 @@ def main() -> None:
     parser.add_argument("--node-id", help="init: ID of this node")
     parser.add_argument("--cluster-id", help="init: ID of the new cluster")
     parser.add_argument("--backup", type=Path, help="restore: the backup file")
+    parser.add_argument("--target", type=Path, help="restore: a file with the BackupTarget that it came from")
+    parser.add_argument("--only-node", default="", help="restore: name of a new node that replaces all others")
     parser.add_argument("--identity-dir", type=Path, help="restore: directory for the node certificate")
     parser.add_argument("--unlock-key-file", type=Path, help="restore: receives the key of a locked cluster")
     try:

@@ -2,7 +2,7 @@
 
 The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, tokens, services,
 secrets and all IDs are preserved, so nodes with certificates from that CA reconnect automatically. The other former
-managers become workers until they are promoted again.
+managers become workers until they are promoted again. After the loss of all hosts, a new node replaces all of them.
 """
 
 from __future__ import annotations
@@ -15,16 +15,20 @@ from pathlib import Path
 
 from orch_consensus.engine import Member, term_after_restore
 from orch_manager import engines
+from orch_manager.backups.restored_state import pause_backups, remove_nodes
 from orch_manager.ca.roots import issue_to_node, trusted_roots
+from orch_manager.clock import IdSource
 from orch_manager.state.autolock import current_key
 from orch_manager.state.volume_copies import SUPERSEDED, diverged_state
 from orch_manager.store.errors import StoreError
-from orch_manager.store.schema import StoreObject
+from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
+from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Cluster, Node, VolumeCopy
-from orch_proto.specs_pb2 import NodeRole
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
+from orch_proto.types_pb2 import Meta
 from orch_rpc.backups import Backup
 from orch_rpc.certificates import new_key, new_request
 from orch_rpc.errors import InvalidArgument
@@ -46,8 +50,14 @@ class Restored:
     term: int
 
 
-def restore(backup: Backup, now_unix_ms: int) -> Restored:
+def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = None, only_node: str = "") -> Restored:
     """Builds the state and identity from a backup.
+
+    Args:
+        backup: the state.
+        now_unix_ms: the present time.
+        target: where the backup came from, unless that was a file.
+        only_node: the name of a new node that replaces all others. Empty keeps the nodes.
 
     Raises:
         InvalidArgument: the backup is unreadable or incomplete.
@@ -66,25 +76,42 @@ def restore(backup: Backup, now_unix_ms: int) -> Restored:
     for item in items:
         if isinstance(item, VolumeCopy) and item.state == SUPERSEDED:
             item.state = diverged_state(cluster)  # the volume may have moved back since
-    own = next((item for item in items if isinstance(item, Node) and item.id == backup.header.node_id), None)
-    node = own if own is not None else Node(id=backup.header.node_id)
+    state = _state_of(items)
+    pause_backups(state, cluster, target, now_unix_ms)
+    if only_node:
+        remove_nodes(state, cluster, backup.header.node_id)
+        node = _new_node(only_node, backup.header.index, now_unix_ms)
+    else:
+        node = state.get(Node, backup.header.node_id) or Node(id=backup.header.node_id)
     key = new_key()
-    for stored_node in (item for item in items if isinstance(item, Node)):
+    for stored_node in state.all(Node):
         stored_node.ClearField("manager")
         stored_node.status.restored = True
         stored_node.role = stored_node.spec.desired_role = NodeRole.NODE_ROLE_WORKER
     node.role = node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
     node.certificate.CopyFrom(issue_to_node(cluster, node, new_request(key, node.id), now_unix_ms))
     identity = Identity(node.certificate.certificate_pem, key, trusted_roots(cluster.root_ca))
-    objects = items if own is not None else [*items, node]
-    return Restored(objects, cluster, node, identity, backup.header.index, backup.header.term)
+    others = [item for kind in KINDS for item in state.all(kind) if item is not node]
+    return Restored([*others, node], cluster, node, identity, backup.header.index, backup.header.term)
+
+
+def _new_node(name: str, index: int, now_unix_ms: int) -> Node:
+    meta = Meta(version_index=index, created_at_unix_ms=now_unix_ms, updated_at_unix_ms=now_unix_ms)
+    node = Node(id=IdSource().new(), meta=meta)
+    node.spec.annotations.name = node.description.hostname = name
+    node.spec.availability = NODE_AVAILABILITY_ACTIVE
+    return node
+
+
+def _state_of(items: Sequence[StoreObject]) -> State:
+    state = State()
+    for item in items:
+        state.put(item)
+    return state
 
 
 async def write(restored: Restored, state_dir: Path, address: str, spec: DatastoreSpec, *, overwrite: bool) -> None:
     """Writes the state to the directory or to etcd. See `engines.create_state`."""
-    state = State()
-    for item in restored.objects:
-        state.put(item)
     await engines.create_state(
         state_dir,
         Member(engines.new_raft_id(), restored.node.id, address),
@@ -92,7 +119,7 @@ async def write(restored: Restored, state_dir: Path, address: str, spec: Datasto
         spec,
         overwrite=overwrite,
         unlock_key=current_key([restored.cluster]) or None,
-        write_state=snapshot_writer(state, restored.index),
+        write_state=snapshot_writer(_state_of(restored.objects), restored.index),
         index=restored.index,
         term=term_after_restore(restored.term, time.time()),
     )

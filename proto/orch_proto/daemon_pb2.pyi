@@ -8,7 +8,9 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import backups_pb2 as _backups_pb2
 from orch_proto import datastore_pb2 as _datastore_pb2
+from orch_proto import node_pb2 as _node_pb2
 from orch_proto import objects_pb2 as _objects_pb2
 from orch_proto import specs_pb2 as _specs_pb2
 import builtins as _builtins
@@ -453,21 +455,94 @@ class RestoreClusterResponse(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    STATE_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     cluster_id: _builtins.str
+    state_time_unix_ms: _builtins.int
+    """The moment of the state, if this call has restored it from a target."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
+        state_time_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "node_id", b"node_id", "state_time_unix_ms", b"state_time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreClusterResponse: _TypeAlias = RestoreClusterResponse  # noqa: Y015
+
+@_typing.final
+class RestoreFromTargetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    RECOVERY_KEY_FIELD_NUMBER: _builtins.int
+    KEEP_NODES_FIELD_NUMBER: _builtins.int
+    recovery_key: _builtins.str
+    keep_nodes: _builtins.bool
+    """As after a restore from a file. Otherwise the nodes are removed, and their volumes are lost."""
+    @_builtins.property
+    def options(self) -> Global___RestoreClusterRequest:
+        """Without data."""
+
+    @_builtins.property
+    def target(self) -> _backups_pb2.BackupTarget:
+        """It replaces the target in the state."""
+
+    def __init__(
+        self,
+        *,
+        options: Global___RestoreClusterRequest | None = ...,
+        target: _backups_pb2.BackupTarget | None = ...,
+        recovery_key: _builtins.str = ...,
+        keep_nodes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_nodes", b"keep_nodes", "options", b"options", "recovery_key", b"recovery_key", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreFromTargetRequest: _TypeAlias = RestoreFromTargetRequest  # noqa: Y015
+
+@_typing.final
+class RestoreProgress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    message: _builtins.str
+    warning: _builtins.str
+    @_builtins.property
+    def transfer(self) -> _node_pb2.ImageTransfer: ...
+    @_builtins.property
+    def result(self) -> Global___RestoreClusterResponse:
+        """The last report."""
+
+    def __init__(
+        self,
+        *,
+        message: _builtins.str = ...,
+        transfer: _node_pb2.ImageTransfer | None = ...,
+        warning: _builtins.str = ...,
+        result: Global___RestoreClusterResponse | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "report", b"report", "result", b"result", "transfer", b"transfer", "warning", b"warning"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "report", b"report", "result", b"result", "transfer", b"transfer", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_report: _TypeAlias = _typing.Literal["message", "transfer", "warning", "result"]  # noqa: Y015
+    _WhichOneofArgType_report: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_report) -> _WhichOneofReturnType_report | None: ...
+
+Global___RestoreProgress: _TypeAlias = RestoreProgress  # noqa: Y015
 
 @_typing.final
 class ShutdownRequest(_message.Message):

@@ -75,6 +75,11 @@ class DaemonStub:
                 request_serializer=orch__proto_dot_daemon__pb2.RestoreClusterRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_daemon__pb2.RestoreClusterResponse.FromString,
                 _registered_method=True)
+        self.RestoreFromTarget = channel.unary_stream(
+                '/orch.v1.Daemon/RestoreFromTarget',
+                request_serializer=orch__proto_dot_daemon__pb2.RestoreFromTargetRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_daemon__pb2.RestoreProgress.FromString,
+                _registered_method=True)
         self.Shutdown = channel.unary_unary(
                 '/orch.v1.Daemon/Shutdown',
                 request_serializer=orch__proto_dot_daemon__pb2.ShutdownRequest.SerializeToString,
@@ -138,6 +143,14 @@ class DaemonServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RestoreFromTarget(self, request, context):
+        """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
+        cluster already, it only loads the images that are missing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Shutdown(self, request, context):
         """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state.
         """
@@ -187,6 +200,11 @@ def add_DaemonServicer_to_server(servicer, server):
                     servicer.RestoreCluster,
                     request_deserializer=orch__proto_dot_daemon__pb2.RestoreClusterRequest.FromString,
                     response_serializer=orch__proto_dot_daemon__pb2.RestoreClusterResponse.SerializeToString,
+            ),
+            'RestoreFromTarget': grpc.unary_stream_rpc_method_handler(
+                    servicer.RestoreFromTarget,
+                    request_deserializer=orch__proto_dot_daemon__pb2.RestoreFromTargetRequest.FromString,
+                    response_serializer=orch__proto_dot_daemon__pb2.RestoreProgress.SerializeToString,
             ),
             'Shutdown': grpc.unary_unary_rpc_method_handler(
                     servicer.Shutdown,
@@ -410,6 +428,33 @@ class Daemon:
             '/orch.v1.Daemon/RestoreCluster',
             orch__proto_dot_daemon__pb2.RestoreClusterRequest.SerializeToString,
             orch__proto_dot_daemon__pb2.RestoreClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreFromTarget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch.v1.Daemon/RestoreFromTarget',
+            orch__proto_dot_daemon__pb2.RestoreFromTargetRequest.SerializeToString,
+            orch__proto_dot_daemon__pb2.RestoreProgress.FromString,
             options,
             channel_credentials,
             insecure,

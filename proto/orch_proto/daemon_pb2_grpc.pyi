@@ -45,6 +45,10 @@ class DaemonStub:
     """Recovers from a loss of quorum by making this manager the only one. It keeps its state; the others must rejoin."""
     RestoreCluster: _grpc.StreamUnaryMultiCallable[_daemon_pb2.RestoreClusterRequest, _daemon_pb2.RestoreClusterResponse]
     """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
+    RestoreFromTarget: _grpc.UnaryStreamMultiCallable[_daemon_pb2.RestoreFromTargetRequest, _daemon_pb2.RestoreProgress]
+    """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
+    cluster already, it only loads the images that are missing.
+    """
     Shutdown: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ShutdownRequest, _daemon_pb2.ShutdownResponse]
     """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state."""
 
@@ -64,6 +68,10 @@ class DaemonAsyncStub(DaemonStub):
     """Recovers from a loss of quorum by making this manager the only one. It keeps its state; the others must rejoin."""
     RestoreCluster: _aio.StreamUnaryMultiCallable[_daemon_pb2.RestoreClusterRequest, _daemon_pb2.RestoreClusterResponse]  # type: ignore[assignment]
     """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
+    RestoreFromTarget: _aio.UnaryStreamMultiCallable[_daemon_pb2.RestoreFromTargetRequest, _daemon_pb2.RestoreProgress]  # type: ignore[assignment]
+    """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
+    cluster already, it only loads the images that are missing.
+    """
     Shutdown: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ShutdownRequest, _daemon_pb2.ShutdownResponse]  # type: ignore[assignment]
     """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state."""
 
@@ -128,6 +136,16 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.RestoreClusterResponse, _abc.Awaitable[_daemon_pb2.RestoreClusterResponse]]:
         """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
+
+    @_abc_1.abstractmethod
+    def RestoreFromTarget(
+        self,
+        request: _daemon_pb2.RestoreFromTargetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_daemon_pb2.RestoreProgress], _abc.AsyncIterator[_daemon_pb2.RestoreProgress]]:
+        """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
+        cluster already, it only loads the images that are missing.
+        """
 
     @_abc_1.abstractmethod
     def Shutdown(

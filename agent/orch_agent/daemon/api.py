@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 
 import grpc
 
 from orch_agent.daemon.cluster_node import ClusterNode
+from orch_agent.daemon.manager_state import StateBackup
+from orch_agent.daemon.options import DaemonOptions
+from orch_agent.daemon.target_restore import CANNOT_RESTORE, TargetReader
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
 from orch_agent.local_control.scope import is_event_visible
@@ -20,6 +25,7 @@ from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.version import VERSION
+from orch_rpc.backups import read_backup
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -54,7 +60,7 @@ class NodeDaemon(Protocol):
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:
         """Makes this node the cluster's only manager."""
 
-    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: Path) -> NodeMembership:
+    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: StateBackup) -> NodeMembership:
         """Restores a cluster from a backup."""
 
     def shut_down(self, *, remove_everything: bool) -> None:
@@ -64,7 +70,8 @@ class NodeDaemon(Protocol):
 class DaemonService(daemon_pb2_grpc.DaemonServicer):
     """Serves the Daemon API."""
 
-    def __init__(self, node: NodeDaemon) -> None:
+    def __init__(self, node: NodeDaemon, options: DaemonOptions) -> None:
+        self._options = options
         self._node = node
 
     async def NodeInfo(self, request: daemon.NodeInfoRequest, context: _Context) -> daemon.NodeInfoResponse:  # noqa: N802, ARG002 -- gRPC's names
@@ -125,17 +132,51 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
 
     async def RestoreCluster(self, request_iterator: Any, context: _Context) -> daemon.RestoreClusterResponse:  # noqa: N802, ARG002
         """Restores a cluster from a streamed backup."""
-        with os.fdopen(memfd_create("backup"), "wb") as backup:  # Its keys must not reach the disk.
-            first = await _receive(request_iterator, backup)
-            backup.flush()
-            process = await asyncio.to_thread(Path("/proc/self").resolve)
-            restored = await self._node.restore_cluster(first, process / "fd" / str(backup.fileno()))
+        with _secret_file() as path:
+            with path.open("wb") as backup:
+                first = await _receive(request_iterator, backup)
+            restored = await self._node.restore_cluster(first, StateBackup(path))
         return daemon.RestoreClusterResponse(node_id=restored.node_id, cluster_id=restored.cluster_id)
+
+    async def RestoreFromTarget(  # noqa: N802
+        self, request: daemon.RestoreFromTargetRequest, context: _Context
+    ) -> AsyncIterator[daemon.RestoreProgress]:
+        """Restores a cluster's images and state from a backup target."""
+        del context
+        reader = TargetReader(request, self._options)
+        saved, state, warnings = await reader.read_state()
+        for warning in warnings:
+            yield daemon.RestoreProgress(warning=warning)
+        cluster_id = (await asyncio.to_thread(read_backup, io.BytesIO(state))).header.cluster_id
+        member = self._node.member
+        if member is not None and member.membership.cluster_id != cluster_id:
+            raise FailedPrecondition(CANNOT_RESTORE, "this node is in another cluster", "run this on a new host")
+        async with aclosing(reader.load_images(saved.image_ids)) as reports:
+            async for report in reports:
+                yield report
+        result = daemon.RestoreClusterResponse(cluster_id=cluster_id)
+        if member is None:
+            with _secret_file(state) as file, _secret_file(request.target.SerializeToString()) as target:
+                backup = StateBackup(file, target, only_node="" if request.keep_nodes else self._node.hostname)
+                result.node_id = (await self._node.restore_cluster(request.options, backup)).node_id
+            result.state_time_unix_ms = saved.time_unix_ms
+        else:
+            result.node_id = member.membership.node_id
+        yield daemon.RestoreProgress(result=result)
 
     async def Shutdown(self, request: daemon.ShutdownRequest, context: _Context) -> daemon.ShutdownResponse:  # noqa: N802, ARG002
         """Stops the daemon."""
         self._node.shut_down(remove_everything=request.remove_everything)
         return daemon.ShutdownResponse()
+
+
+@contextmanager
+def _secret_file(content: bytes = b"") -> Iterator[Path]:
+    """Yields a path by which a child can read a file in memory. Keys must not reach the disk."""
+    with os.fdopen(memfd_create("backup"), "wb") as file:
+        file.write(content)
+        file.flush()
+        yield Path("/proc/self").resolve() / "fd" / str(file.fileno())
 
 
 async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: Any) -> daemon.RestoreClusterRequest:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +23,17 @@ from orch_rpc.errors import Internal, OrchError, from_call_error
 
 _WAIT_S: Final = 120.0
 _Request = InitClusterRequest | RestoreClusterRequest
+
+
+@dataclass(frozen=True, slots=True)
+class StateBackup:
+    """What to restore."""
+
+    file: Path
+    #: A file with the serialised `BackupTarget` that it came from, if any.
+    target: Path | None = None
+    #: The name of a new node that replaces all others. If empty, this node becomes the manager that made the backup.
+    only_node: str = ""
 
 
 def uses_etcd(state_dir: Path) -> bool:
@@ -41,25 +53,28 @@ async def create_state(request: InitClusterRequest, state_dir: Path, membership:
 
 
 async def restore_state(
-    request: RestoreClusterRequest, backup: Path, state_dir: Path, run_dir: Path, addresses: NodeAddresses
+    request: RestoreClusterRequest, backup: StateBackup, state_dir: Path, run_dir: Path, addresses: NodeAddresses
 ) -> NodeMembership:
     """Creates the state of a single-manager cluster from a backup, and issues this node's certificate.
 
     Args:
         request: names the datastore, if any.
-        backup: the backup file.
+        backup: what to restore.
         state_dir: the state directory of this node, which must not be in a cluster.
         run_dir: the tmpfs on which the manager finds the key of a locked cluster.
         addresses: this node's addresses.
 
     Returns:
-        The node's membership. The node replaces the manager that created the backup.
+        The node's membership.
 
     Raises:
         OrchError: the file is not a complete backup, or etcd cannot be used. The node is unchanged.
     """
-    arguments: tuple[str, ...] = ("--backup", str(backup), "--identity-dir", str(state_dir))
+    arguments: tuple[str, ...] = ("--backup", str(backup.file), "--identity-dir", str(state_dir))
     arguments += ("--unlock-key-file", str(run_dir / UNLOCK_KEY_FILE))
+    arguments += (f"--only-node={backup.only_node}",)
+    if backup.target is not None:
+        arguments += ("--target", str(backup.target))
     restored = await _create("restore", request, state_dir, str(addresses.advertise), *arguments)
     return _with_client_certificate(addresses.membership(restored["node_id"], restored["cluster_id"]), request)
 

@@ -435,14 +435,18 @@ def record_restored(
     _save(transaction, new)
 
 
+def new_copy(volume: str, node_id: str) -> VolumeCopy:
+    """Returns the record of an unused copy."""
+    return VolumeCopy(id=_copy_id(volume, node_id), volume=volume, node_id=node_id, state=UNUSED)
+
+
 def _copy_id(volume: str, node_id: str) -> str:
     return f"{node_id}/{volume}"
 
 
 def _editable(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy:
     stored = copy_on(reader, volume, node_id)
-    new = VolumeCopy(id=_copy_id(volume, node_id), volume=volume, node_id=node_id, state=UNUSED)
-    return new if stored is None else copy_of(stored)
+    return new_copy(volume, node_id) if stored is None else copy_of(stored)
 
 
 def _save(transaction: Transaction, copy: VolumeCopy) -> None:

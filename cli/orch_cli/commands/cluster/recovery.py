@@ -11,12 +11,18 @@ from typing import Final
 
 import orch
 from orch_cli.archives import archive_output
+from orch_cli.commands.backup_target import add_target_options, has_target_options, read_recovery_key, read_target
+from orch_cli.commands.cluster.restored_data import DataRestore
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.datastore import add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, addresses
+from orch_cli.output.escaping import escape_line
+from orch_cli.output.transfers import transfer_display
+from orch_cli.output.units import format_time
 from orch_proto import defaults
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
@@ -34,6 +40,14 @@ Former managers are workers until promoted.
 Users who were removed after the backup are valid again. Remove them again: orch cluster user ls, orch cluster user rm
 Certificates that users got after the backup are not valid. Issue new ones: orch cluster user add
 If the root CA was rotated after the backup, rotate it again when all nodes are back: orch cluster ca --rotate"""
+_AFTER_TOTAL_LOSS: Final = """\
+The old nodes are removed. To add hosts: orch node add, or orch cluster token worker
+Users who were removed after the backup are valid again. Check them: orch cluster user ls"""
+_PAUSED: Final = "Backups and scheduled jobs are paused. Unless this is a rehearsal, run: orch backup resume"
+
+
+def _ask(prompt: str) -> str:
+    return getpass.getpass(prompt) if sys.stdin.isatty() else sys.stdin.readline()
 
 
 # ---- unlock and recover ----------------------------------------------------------------------------
@@ -46,7 +60,7 @@ def _configure_unlock(parser: argparse.ArgumentParser) -> None:
 async def _run_unlock(arguments: argparse.Namespace) -> int:
     key = os.environ.get(_UNLOCK_VARIABLE, "")
     if not key:
-        key = getpass.getpass("Unlock key: ") if sys.stdin.isatty() else sys.stdin.readline()
+        key = _ask("Unlock key: ")
     if not key.strip():
         raise UsageError("cannot unlock", "no key was given", f"set {_UNLOCK_VARIABLE}, or enter the key at the prompt")
     async with orch.connect_daemon(arguments.host) as daemon:
@@ -100,12 +114,22 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
 
 
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("file", type=Path, metavar="FILE", help="backup file")
+    source = parser.add_mutually_exclusive_group(required=True)
+    source.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a file from orch cluster backup")
+    text = "a backup target, which also has images and volumes; asks for the recovery key"
+    source.add_argument("--from", dest="target", metavar="TARGET", help=text)
+    text = "with --from: keep the old nodes and their volumes, because only the managers are lost"
+    parser.add_argument("--keep-nodes", action="store_true", help=text)
+    add_target_options(parser)
     add_addresses(parser)
     add_datastore(parser)
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
+    if arguments.target is not None:
+        return await _restore_from_target(arguments)
+    if has_target_options(arguments):
+        raise UsageError("cannot restore", "a file needs no credentials or key", "name a backup target with --from")
     if not os.access(arguments.file, os.R_OK):
         raise CliError(
             "cannot restore", f"{arguments.file} cannot be read", "specify a file created by orch cluster backup"
@@ -115,7 +139,63 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
             response = await daemon.restore(stream, datastore=datastore(arguments), **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
     print(_AFTER_RESTORE)
+    if await _are_backups_paused(arguments):
+        print(_PAUSED)
     return EXIT_OK
+
+
+async def _are_backups_paused(arguments: argparse.Namespace) -> bool:
+    async with connect(arguments) as cluster:
+        return bool((await cluster.cluster.info()).cluster.backups_paused_since_unix_ms)
+
+
+async def _restore_from_target(arguments: argparse.Namespace) -> int:
+    node_id = await _restore_state(arguments)
+    async with connect(arguments) as cluster:
+        data = DataRestore(cluster, node_id)
+        await data.run(keeps_nodes=arguments.keep_nodes)
+    if data.failures or data.gaps:
+        print("\nNot restored:")
+        for line in (*data.failures, *data.gaps):
+            print(f"  {escape_line(line)}")
+    print(f"\n{_AFTER_RESTORE if arguments.keep_nodes else _AFTER_TOTAL_LOSS}\n{_PAUSED}", flush=True)
+    if data.failures:
+        advice = "remove the causes above, and repeat this command before you resume backups"
+        raise CliError("the restore is incomplete", "some volumes or images are still missing", advice)
+    return EXIT_OK
+
+
+async def _restore_state(arguments: argparse.Namespace) -> str:
+    """Restores the images and, unless an earlier attempt has done that, the state. Returns this node's ID."""
+    what = "cannot restore the cluster"
+    target = read_target(arguments.target, arguments)
+    async with orch.connect_daemon(arguments.host) as daemon:
+        node = await daemon.info()
+        is_continued = node.role == NODE_ROLE_MANAGER and await _are_backups_paused(arguments)
+        if node.cluster_id and not is_continued:
+            advice = "run this on a new host; to bring back one volume, use orch volume restore"
+            raise CliError(what, f"this node is already in cluster {node.cluster_id}", advice)
+        key = read_recovery_key(arguments) or _ask("Recovery key: ").strip()
+        if not key:
+            raise UsageError(what, "no recovery key was given", "enter it at the prompt, or use --key-file")
+        reports = daemon.restore_from(
+            target, key, keep_nodes=arguments.keep_nodes, datastore=datastore(arguments), **addresses(arguments)
+        )
+        with transfer_display() as show:
+            async for report in reports:
+                if report.warning:
+                    warn(report.warning)
+                elif report.message:
+                    show(orch.TransferProgress(report.message))
+                elif report.HasField("transfer"):
+                    show(orch.TransferProgress(counts=report.transfer))
+    result = report.result
+    if is_continued:
+        print(f"Continuing the restore of cluster {result.cluster_id}.", flush=True)
+    else:
+        moment = format_time(result.state_time_unix_ms)
+        print(f"Restored cluster {result.cluster_id} as of {moment}, with this node as its only manager.", flush=True)
+    return result.node_id
 
 
 UNLOCK: Final = CommandHandler(_configure_unlock, _run_unlock)

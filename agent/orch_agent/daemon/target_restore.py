@@ -1,0 +1,101 @@
+"""Fetches a cluster's state and images from a backup target. It writes nothing there.
+
+The images are loaded before the manager starts. Otherwise tasks would use up their restarts waiting for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+from orch_agent.backups.repository import ResticRepository
+from orch_agent.backups.state import read_newest_state
+from orch_agent.daemon.options import DaemonOptions
+from orch_agent.errors import RelayFailed
+from orch_agent.image_jobs import messages as jobs
+from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive
+from orch_images.errors import ImageError
+from orch_images.store import ImageStore
+from orch_model.backups.repositories import IMAGES, unlocked
+from orch_proto import defaults
+from orch_proto.backups_pb2 import SavedBackup
+from orch_proto.daemon_pb2 import RestoreFromTargetRequest, RestoreProgress
+from orch_proto.node_pb2 import ImageTransfer
+from orch_rpc.errors import FailedPrecondition
+
+CANNOT_RESTORE: Final = "cannot restore the cluster"
+
+
+class TargetReader:
+    """Reads the backups for one `RestoreFromTarget` call, with or without a running agent."""
+
+    def __init__(self, request: RestoreFromTargetRequest, options: DaemonOptions) -> None:
+        self._request = request
+        self._images_dir = options.state_dir / "images"
+        self._scratch = options.state_dir / "uploads"
+        self._workers = ImageWorkers(options.state_dir, options.run_dir)
+        self._transfer = ImageTransfer(phase=ImageTransfer.PHASE_RESTORING)
+
+    async def read_state(self) -> tuple[SavedBackup, bytes, list[str]]:
+        """Works like `read_newest_state`, but raises `FailedPrecondition`."""
+        try:
+            return await read_newest_state(self._request.target, self._request.recovery_key)
+        except RelayFailed as error:
+            raise FailedPrecondition(CANNOT_RESTORE, error.reason, error.advice) from error
+
+    async def load_images(self, image_ids: Sequence[str]) -> AsyncGenerator[RestoreProgress]:
+        """Loads the images that this node lacks. A failure is only a warning, because the rest is worth restoring."""
+        present = await asyncio.to_thread(lambda: ImageStore(self._images_dir, sweep=False).list())
+        missing = sorted(set(image_ids) - {image.id for image in present})
+        if not missing:
+            return
+        repository = ResticRepository(
+            self._request.target, unlocked(IMAGES, self._request.recovery_key), self._transfer
+        )
+        try:
+            await repository.open()
+            saved = {image_id: backup for backup in await repository.backups() for image_id in backup.image_ids}
+        except RelayFailed as error:
+            yield RestoreProgress(warning=f"cannot restore the images: {error}")
+            return
+        try:
+            for number, image_id in enumerate(missing, start=1):
+                if image_id not in saved:
+                    yield RestoreProgress(warning=f"the target has no backup of the image {image_id[:19]}")
+                    continue
+                yield RestoreProgress(message=f"Restoring image {number} of {len(missing)}")
+                async with aclosing(self._load_with_progress(repository, saved[image_id], image_id)) as reports:
+                    async for report in reports:
+                        yield report
+        finally:
+            await self._workers.close()
+
+    async def _load_with_progress(
+        self, repository: ResticRepository, backup: SavedBackup, image_id: str
+    ) -> AsyncGenerator[RestoreProgress]:
+        self._transfer.done_bytes = 0
+        self._transfer.total_bytes = backup.size_bytes
+        loading = asyncio.create_task(self._load(repository, backup.id, image_id), name="image-restore")
+        try:
+            while not loading.done():
+                yield RestoreProgress(transfer=self._transfer)
+                await asyncio.wait([loading], timeout=defaults.TRANSFER_PROGRESS_MS / 1000)
+            await loading
+        except (RelayFailed, ImageError, OSError) as error:
+            yield RestoreProgress(warning=f"cannot restore the image {image_id[:19]}: {error}")
+        finally:
+            loading.cancel()
+            await asyncio.wait([loading])
+
+    async def _load(self, repository: ResticRepository, backup_id: str, image_id: str) -> None:
+        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        async with self._workers.worker() as worker:
+            with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="restore-") as archive:
+                await repository.read_file(backup_id, partial(append_to_archive, archive))
+                work = jobs.Accept(image_id, reference="", tagged_at_unix_ms=0)
+                async for _ in worker.run(jobs.ImageJob(str(self._images_dir), work, archive.name)):
+                    pass
