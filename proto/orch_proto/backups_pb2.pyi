@@ -367,8 +367,6 @@ class BackupCall(_message.Message):
         """Saves the data frames that follow `ready`, once all have arrived."""
         STEP_SAVE_IMAGE: BackupCall._Step.ValueType  # 5
         """Saves the node's image that `description` names."""
-        STEP_LOAD_IMAGE: BackupCall._Step.ValueType  # 6
-        """Loads the image in `backup_ids`, and checks it against `description`."""
         STEP_FORGET: BackupCall._Step.ValueType  # 7
         """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left of the state."""
         STEP_CHECK: BackupCall._Step.ValueType  # 8
@@ -390,8 +388,6 @@ class BackupCall(_message.Message):
     """Saves the data frames that follow `ready`, once all have arrived."""
     STEP_SAVE_IMAGE: BackupCall.Step.ValueType  # 5
     """Saves the node's image that `description` names."""
-    STEP_LOAD_IMAGE: BackupCall.Step.ValueType  # 6
-    """Loads the image in `backup_ids`, and checks it against `description`."""
     STEP_FORGET: BackupCall.Step.ValueType  # 7
     """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left of the state."""
     STEP_CHECK: BackupCall.Step.ValueType  # 8

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="a 
 
 PAGES = {page_name(path): path for path in all_pages()}
 #: The pages that CI follows, besides the README.
-MAIN_PAGES = ("first-stack", "releases", "volumes", "https", "teams", "team-placement", "jobs", "example-traefik")
+MAIN_PAGES = ("first-stack", "releases", "volumes", "https", "teams", "team-placement", "jobs", "backups", "example-traefik")
 #: The markers of the pages that are not long.
 MARKERS = {"README": [], **dict.fromkeys(MAIN_PAGES, pytest.mark.promise)}
 

@@ -97,8 +97,6 @@ class BackupCalls:
                 return [await self._save_image(step)]
             case BackupCall.STEP_FORGET:
                 return await _forget(call, step.repository)
-            case BackupCall.STEP_LOAD_IMAGE:
-                await self._load_image(step)
             case BackupCall.STEP_CHECK:
                 step.progress.phase = ImageTransfer.PHASE_VERIFYING
                 await step.repository.check()
@@ -128,14 +126,6 @@ class BackupCalls:
             require_space(archive.fileno(), image.size_bytes)
             await self._run_job(jobs.Save([image_id], leave_out=[], with_origins=True), archive)
             return await step.repository.save_file(archive, step.begin_saving(archive.seek(0, os.SEEK_END)))
-
-    async def _load_image(self, step: _Step) -> None:
-        description = step.call.description
-        step.progress.phase = ImageTransfer.PHASE_RESTORING
-        step.progress.total_bytes = description.size_bytes
-        with self._archive() as archive:
-            await step.repository.read_file(_only(step.call.backup_ids), partial(append_to_archive, archive))
-            await self._run_job(jobs.Accept(_only(description.image_ids), reference="", tagged_at_unix_ms=0), archive)
 
     def _archive(self) -> IO[bytes]:
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -13,24 +13,20 @@ from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupTarget, SavedBackup
 from orch_support import loggers
 
-log = loggers.get("backups")
 
-
-async def read_newest_state(target: BackupTarget, recovery_key: str) -> tuple[SavedBackup, bytes]:
-    """Returns the newest backup of the state, and its file. It writes nothing to the target.
+async def read_newest_state(target: BackupTarget, recovery_key: str) -> tuple[SavedBackup, bytes, list[str]]:
+    """Returns the newest backup of the state, its file, and any warnings. It writes nothing to the target.
 
     Raises:
         RelayFailed: with one of the codes that `BackupCall` lists.
     """
     repository = await ResticRepository(target, unlocked(STATE, recovery_key)).open()
     backups = await repository.backups()
-    for warning in repository.warnings:
-        log.warning("backup.skipped", reason=warning)
     if not backups:
         raise RelayFailed("NOT_FOUND", "the target has no backup of a cluster's state", "check its URL")
     file = io.BytesIO()
     await repository.read_file(backups[-1].id, partial(append_to_state, file))
-    return backups[-1], file.getvalue()
+    return backups[-1], file.getvalue(), repository.warnings
 
 
 def append_to_state(file: IO[bytes], data: bytes) -> None:
