@@ -82,3 +82,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
     do_GET = do_POST
 http.server.HTTPServer(("172.31.250.1", 8099), Handler).serve_forever()' >~/webhook.log 2>&1 </dev/null &
 }
+
+# Serves the bucket `backups` at the machine's own address, so that it outlasts a playground.
+start_s3() {
+  mkdir -p ~/buckets/backups
+  "$CLIENTS/rclone/bin/rclone" serve s3 ~/buckets --addr 198.18.0.2:9000 --config= \
+    --auth-key backups,only-for-tests >~/s3.log 2>&1 </dev/null &
+  curl --silent --retry 8 --retry-connrefused --output /dev/null http://198.18.0.2:9000/
+}

@@ -63,6 +63,7 @@ class Machine:
             "LANG": "C.UTF-8",
             "USER": "root",
             "REPOSITORY": str(ROOT),
+            "CLIENTS": str(CACHE),
             "OFFICIAL_IMAGES": str(OFFICIAL_IMAGES),
             "ORCH_PLAYGROUND": self.name,
             "ORCH_MONITOR": os.environ["ORCH_MONITOR"],

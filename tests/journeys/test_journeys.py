@@ -16,7 +16,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="a 
 
 PAGES = {page_name(path): path for path in all_pages()}
 #: The pages that CI follows, besides the README.
-MAIN_PAGES = ("first-stack", "releases", "volumes", "https", "teams", "team-placement", "jobs", "backups", "example-traefik")
+MAIN_PAGES = (
+    "first-stack",
+    "releases",
+    "volumes",
+    "https",
+    "teams",
+    "team-placement",
+    "jobs",
+    "backups",
+    "example-traefik",
+)
 #: The markers of the pages that are not long.
 MARKERS = {"README": [], **dict.fromkeys(MAIN_PAGES, pytest.mark.promise)}
 
@@ -32,6 +42,8 @@ def test_journey(name: str, tmp_path: Path, busybox: str) -> None:
         installed_client("docker-29")
     if any("/restic-0/" in step.command for step in page.steps):
         installed_client("restic-0")
+    if any("start_s3" in step.command for step in page.steps):
+        installed_client("rclone")
     if any("$OFFICIAL_IMAGES" in step.command for step in page.steps):
         subprocess.run(
             [ROOT / "tests/cluster/official_images/fetch-packages.sh", OFFICIAL_IMAGES, "debian"], check=True

@@ -18,7 +18,7 @@ from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs import messages as jobs
-from orch_agent.image_jobs.pool import ImageWorkers, append_to_archive
+from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
 from orch_agent.volumes.snapshots.interface import Snapshotter
 from orch_agent.volumes.unpacking import require_space

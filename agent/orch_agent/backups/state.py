@@ -11,7 +11,6 @@ from orch_agent.errors import RelayFailed
 from orch_model.backups.repositories import STATE, unlocked
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupTarget, SavedBackup
-from orch_support import loggers
 
 
 async def read_newest_state(target: BackupTarget, recovery_key: str) -> tuple[SavedBackup, bytes, list[str]]:

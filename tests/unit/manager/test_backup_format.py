@@ -14,12 +14,13 @@ from hypothesis import strategies as st
 from orch_consensus.engine import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
 from orch_manager.restore import restore, write
-from orch_manager.state.volume_copies import DIVERGED, SUPERSEDED
+from orch_manager.state.volume_copies import CURRENT, DIVERGED, LOST, SUPERSEDED
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
+from orch_proto.backups_pb2 import BackupSettings, BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service, Volume, VolumeCopy
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, open_storage
@@ -45,9 +46,9 @@ def sample_state() -> State:
     return state
 
 
-def sample_backup() -> Backup:
+def sample_backup(state: State | None = None) -> Backup:
     stream = io.BytesIO()
-    snapshot_writer(sample_state(), 40)(stream)
+    snapshot_writer(state or sample_state(), 40)(stream)
     header = control.BackupHeader(format=1, cluster_id="cluster1", index=41, term=7, node_id="two")
     return Backup(header, stream.getvalue())
 
@@ -130,3 +131,27 @@ def test_a_restore_keeps_the_copies_that_were_superseded() -> None:
     snapshot_writer(state, 40)(stream)
     restored = restore(Backup(sample_backup().header, stream.getvalue()), NOW_MS)
     assert [item.state for item in restored.objects if isinstance(item, VolumeCopy)] == [DIVERGED]
+
+
+def test_a_restore_pauses_backups_only_if_there_is_a_target() -> None:
+    """The target that the backup was read from replaces the stored one."""
+    state = sample_state()
+    assert not restore(sample_backup(state), NOW_MS).cluster.backups_paused_since_unix_ms
+    state.put(BackupSettings(id="settings", target=BackupTarget(url="/old"), recovery_key="key"))
+    for target, url in ((None, "/old"), (BackupTarget(url="/new"), "/new")):
+        restored = restore(sample_backup(state), NOW_MS, target=target)
+        assert restored.cluster.backups_paused_since_unix_ms == NOW_MS
+        assert BackupSettings(id="settings", target=BackupTarget(url=url), recovery_key="key") in restored.objects
+
+
+def test_all_data_is_lost_with_all_nodes() -> None:
+    """That includes a volume with a backup whose first copy is newer than the state. The old nodes cannot connect."""
+    state = sample_state()
+    state.put(VolumeCopy(id="two/data", volume="data", node_id="two", state=CURRENT))
+    state.put(VolumeCopy(id="one/data", volume="data", node_id="one", state=SUPERSEDED))
+    state.put(Volume(id="record", spec={"annotations": {"name": "new"}, "backup": {"cron": "@daily"}}))
+    restored = restore(sample_backup(state), NOW_MS, only_node="spare")
+    copies = [(item.volume, item.state) for item in restored.objects if isinstance(item, VolumeCopy)]
+    assert sorted(copies) == [("data", LOST), ("new", LOST)]
+    assert [item.description.hostname for item in restored.objects if isinstance(item, Node)] == ["spare"]
+    assert {each.node_id for each in restored.cluster.removed_nodes} == {"one", "two"}

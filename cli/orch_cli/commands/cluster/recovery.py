@@ -114,10 +114,9 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
 
 
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
-    source = parser.add_mutually_exclusive_group(required=True)
-    source.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a file from orch cluster backup")
+    parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a file from orch cluster backup")
     text = "a backup target, which also has images and volumes; asks for the recovery key"
-    source.add_argument("--from", dest="target", metavar="TARGET", help=text)
+    parser.add_argument("--from", dest="target", metavar="TARGET", help=text)
     text = "with --from: keep the old nodes and their volumes, because only the managers are lost"
     parser.add_argument("--keep-nodes", action="store_true", help=text)
     add_target_options(parser)
@@ -126,6 +125,8 @@ def _configure_restore(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
+    if (arguments.file is None) == (arguments.target is None):
+        raise UsageError("cannot restore", "it needs one source", "name either a file, or a backup target with --from")
     if arguments.target is not None:
         return await _restore_from_target(arguments)
     if has_target_options(arguments):
