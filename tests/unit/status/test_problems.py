@@ -325,3 +325,10 @@ def test_a_volume_without_a_usable_copy_is_not_only_offered_for_removal() -> Non
     assert "volume create" not in find_problems(snapshot)[0].advice
     snapshot.info.volumes_without_usable_copy.append("data")
     assert "orch volume create --node node-1 data" in find_problems(snapshot)[0].advice
+
+
+def test_a_node_from_a_backup_is_a_problem_until_it_connects() -> None:
+    """It is stored as ready, and its tasks as running, although its host may be gone."""
+    snapshot = healthy()
+    snapshot.nodes["n1"].status.restored = True
+    assert [each.summary for each in find_problems(snapshot)] == ["has not connected since the restore"]
