@@ -12,14 +12,14 @@ from orch_manager.state.volume_copies import record_created
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
-from orch_proto.backups_pb2 import BackupPolicy, BackupSettings
+from orch_proto.backups_pb2 import BackupPolicy, BackupSettings, SetBackupTargetRequest
 from orch_proto.control_pb2 import CallNodesRequest
 from orch_proto.objects_pb2 import Volume
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
 from simulation.cluster import SimulatedCluster, stack
-from simulation.team_rig import DEPLOYER, TeamCluster, with_teams
+from simulation.team_rig import DEPLOYER, TeamCluster, call_as, with_teams
 from simulation.volume_rig import database, simulated
 
 pytestmark = pytest.mark.promise
@@ -91,6 +91,9 @@ async def test_a_backup_needs_a_target_and_one_local_copy(cluster: TeamCluster) 
 async def test_separate_copies_get_no_backup(cluster: SimulatedCluster) -> None:
     """It would hold only one of them."""
     await set_target(cluster)
+    second = {"name": "data", "holds_data": True, "labels": {"orch.backup": "@daily"}}
+    with pytest.raises(FailedPrecondition, match="one current copy"):
+        await call_as(cluster, ADMIN, "CallNodes", CallNodesRequest(node="node1", call={"volume_create": second}))
     await cluster.store.update(partial(record_created, volume="data", node_id="node1", holds_data=True), reason="copy")
     with pytest.raises(FailedPrecondition, match="separate copies"):
         await cluster.apply(shop(volume="data"))
@@ -154,3 +157,17 @@ async def test_a_team_cannot_end_the_backups_of_another(cluster: TeamCluster) ->
     with pytest.raises(OrchError, match="volume blog_data"):
         await cluster.create(DEPLOYER, service=labelled("off", "blog_data"))
     assert cron_of(cluster, "blog_data") == "@daily"
+
+
+@with_teams
+async def test_a_volume_that_is_gone_does_not_need_the_target(cluster: TeamCluster) -> None:
+    """Its record stays with the stack, where no command reaches it."""
+    await set_target(cluster)
+    await deploy(cluster, shop())
+    await deploy(cluster, shop("", "shop_other"))
+    with pytest.raises(FailedPrecondition, match="shop_data"):
+        await cluster.call(ADMIN, "SetBackupTarget", SetBackupTargetRequest())
+    await cluster.call(ADMIN, "CallNodes", CallNodesRequest(call={"volume_remove": {"name": "shop_data"}}))
+    await cluster.call(ADMIN, "SetBackupTarget", SetBackupTargetRequest())
+    with pytest.raises(FailedPrecondition, match="no backup target"):
+        await deploy(cluster, shop())

@@ -226,7 +226,7 @@ class VolumeCalls:
                 "remove that copy with orch volume rm --node, and repeat",
             )
         if call.holds_data:
-            self._check_new_data(call.name, copies)
+            self._check_new_data(call, copies)
         if None in copies:
             require_room(self._store, call.name, f"cannot create volume {call.name}")
         if BACKUP_LABEL in call.labels:
@@ -235,14 +235,16 @@ class VolumeCalls:
             await self._record_options(call, nodes)
             call.ClearField("options")
 
-    def _check_new_data(self, name: str, copies: Sequence[VolumeCopy | None]) -> None:
+    def _check_new_data(self, call: VolumeCreateCall, copies: Sequence[VolumeCopy | None]) -> None:
         """Checks that copies may count as a volume's data. One that is out of use may take a lost one's place."""
+        name = call.name
         what = f"cannot create volume {name}"
         states = {copy.state if copy else None for copy in copies}
         lost = lost_copies(self._store, name)
         if lost and not states.issubset(OUT_OF_USE):
             raise FailedPrecondition(what, f"it was lost with {lost[0].node_name}", loss_advice(name))
-        if states != {CURRENT} and policy_of(self._store, name) is not None and has_usable_copy(self._store, name):
+        has_backup = policy_of(self._store, name) is not None or call.labels.get(BACKUP_LABEL, "off") != "off"
+        if states != {CURRENT} and has_backup and has_usable_copy(self._store, name):
             why = "a volume with a backup has one current copy, and that is on another node"
             raise FailedPrecondition(what, why, f"move it instead: orch volume move {name} NODE")
 

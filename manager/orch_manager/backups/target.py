@@ -14,12 +14,13 @@ from typing import Final
 from orch_manager.backups import records
 from orch_manager.backups.steps import BackupSteps, Cause, StepFailed, backup_call, require_backup_support
 from orch_manager.errors import translate_errors
-from orch_manager.state.backups import settings_of
+from orch_manager.state.backups import settings_of, volumes_of_record
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.backups.policies import record_name
 from orch_model.backups.repositories import STATE
 from orch_model.backups.targets import is_directory, target_problem
 from orch_proto import defaults
@@ -31,7 +32,7 @@ from orch_proto.backups_pb2 import (
     SavedBackup,
     SetBackupTargetRequest,
 )
-from orch_proto.objects_pb2 import Cluster, Node, Volume
+from orch_proto.objects_pb2 import Cluster, Node, Service, Volume
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support.cancellation import TaskGroup
 
@@ -207,9 +208,17 @@ def _store_target(settings: BackupSettings, states: Sequence[SavedBackup], trans
 
 
 def _remove(transaction: Transaction) -> None:
-    if needing := sorted(name_of(volume) for volume in transaction.all(Volume) if volume.spec.HasField("backup")):
+    saved = [volume for volume in transaction.all(Volume) if volume.spec.HasField("backup")]
+    mounts = (mount for service in transaction.all(Service) for mount in service.spec.task.container.mounts)
+    mounted = {record_name(mount.source) for mount in mounts}
+    with_copy = {name for volume in saved for name in volumes_of_record(transaction, volume)}
+    if needing := sorted(with_copy or mounted.intersection(map(name_of, saved))):
         why = f"volumes are backed up to it, such as {', '.join(needing[:_NAMED])}"
         raise FailedPrecondition(_REMOVE, why, "deploy them without x-orch.backup, remove them, or set another target")
+    for volume in saved:  # a stack keeps the record of a volume that is gone
+        edited = transaction.edit(Volume, volume.id)
+        edited.spec.ClearField("backup")
+        transaction.update(edited)
     for record in transaction.all(BackupRecord):
         transaction.delete(BackupRecord, record.id)
     if settings := settings_of(transaction):
