@@ -994,6 +994,7 @@ class AssignmentSet(_message.Message):
     DROPPED_TOPICS_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGED_BATCH_FIELD_NUMBER: _builtins.int
     LEADERSHIP_ID_FIELD_NUMBER: _builtins.int
+    REMOVED_CONTAINERS_FIELD_NUMBER: _builtins.int
     type: Global___AssignmentSetType.ValueType
     applies_to: _builtins.str
     results_in: _builtins.str
@@ -1025,6 +1026,10 @@ class AssignmentSet(_message.Message):
     def dropped_topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The node no longer follows these topics, and forgets their contents."""
 
+    @_builtins.property
+    def removed_containers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In the last part of a COMPLETE set. See RemovedContainers."""
+
     def __init__(
         self,
         *,
@@ -1040,10 +1045,11 @@ class AssignmentSet(_message.Message):
         dropped_topics: _abc.Iterable[_builtins.int] | None = ...,
         acknowledged_batch: _builtins.int = ...,
         leadership_id: _builtins.str = ...,
+        removed_containers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_subnets", b"cluster_subnets", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_batch", b"acknowledged_batch", "applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "dropped_topics", b"dropped_topics", "endpoint_batches", b"endpoint_batches", "leadership_id", b"leadership_id", "more", b"more", "policy", b"policy", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_batch", b"acknowledged_batch", "applies_to", b"applies_to", "changes", b"changes", "cluster_subnets", b"cluster_subnets", "confirm", b"confirm", "dropped_topics", b"dropped_topics", "endpoint_batches", b"endpoint_batches", "leadership_id", b"leadership_id", "more", b"more", "policy", b"policy", "removed_containers", b"removed_containers", "results_in", b"results_in", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2222,6 +2222,38 @@ class Stack(_message.Message):
 Global___Stack: _TypeAlias = Stack  # noqa: Y015
 
 @_typing.final
+class RemovedContainers(_message.Message):
+    """The standalone containers that were last removed from a node. It tells a removal from a state that has forgotten one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The node's ID."""
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Oldest first."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "service_ids", b"service_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemovedContainers: _TypeAlias = RemovedContainers  # noqa: Y015
+
+@_typing.final
 class Network(_message.Message):
     """---- networks, secrets, configs, volumes -----------------------------------------------------------"""
 
@@ -3076,6 +3108,7 @@ class Object(_message.Message):
     LOGIN_FIELD_NUMBER: _builtins.int
     BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
     BACKUP_RECORD_FIELD_NUMBER: _builtins.int
+    REMOVED_CONTAINERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> Global___Cluster: ...
     @_builtins.property
@@ -3108,6 +3141,8 @@ class Object(_message.Message):
     def backup_settings(self) -> _backups_pb2.BackupSettings: ...
     @_builtins.property
     def backup_record(self) -> _backups_pb2.BackupRecord: ...
+    @_builtins.property
+    def removed_containers(self) -> Global___RemovedContainers: ...
     def __init__(
         self,
         *,
@@ -3127,12 +3162,13 @@ class Object(_message.Message):
         login: Global___Login | None = ...,
         backup_settings: _backups_pb2.BackupSettings | None = ...,
         backup_record: _backups_pb2.BackupRecord | None = ...,
+        removed_containers: Global___RemovedContainers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "removed_containers", b"removed_containers", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "removed_containers", b"removed_containers", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys", "login", "backup_settings", "backup_record"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys", "login", "backup_settings", "backup_record", "removed_containers"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

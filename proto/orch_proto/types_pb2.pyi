@@ -51,6 +51,7 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     OBJECT_KIND_LOGIN: _ObjectKind.ValueType  # 412
     OBJECT_KIND_BACKUP_SETTINGS: _ObjectKind.ValueType  # 413
     OBJECT_KIND_BACKUP_RECORD: _ObjectKind.ValueType  # 414
+    OBJECT_KIND_REMOVED_CONTAINERS: _ObjectKind.ValueType  # 415
     OBJECT_KIND_IMAGE: _ObjectKind.ValueType  # 640
     """Only in a node's events."""
 
@@ -75,6 +76,7 @@ OBJECT_KIND_ISSUER_KEYS: ObjectKind.ValueType  # 411
 OBJECT_KIND_LOGIN: ObjectKind.ValueType  # 412
 OBJECT_KIND_BACKUP_SETTINGS: ObjectKind.ValueType  # 413
 OBJECT_KIND_BACKUP_RECORD: ObjectKind.ValueType  # 414
+OBJECT_KIND_REMOVED_CONTAINERS: ObjectKind.ValueType  # 415
 OBJECT_KIND_IMAGE: ObjectKind.ValueType  # 640
 """Only in a node's events."""
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015

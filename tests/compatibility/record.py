@@ -67,6 +67,7 @@ def populate(cluster: Playground, out: Path) -> str:
     run("config", "create", "removed", "-", stdin="gone")
     run("config", "rm", "removed")
     note = ("--name", "note", "--node", "node-2", "--volume", "/scratch", *_BUSYBOX)
+    run("run", "--rm", *_BUSYBOX, "notes:1", "true")
     run("run", *note, "notes:1", "sh", "-c", "echo kept >/note")
     run("volume", "export", "shop_data", "-o", str(out / "volume.tar"))
     cluster.playground("kill", "node-2", "--signal", "TERM", "--part", "orchd")  # saves the history of usage

@@ -96,7 +96,7 @@ class TaskStorage:
             keys = set(map(container_key, self._assigned().tasks.values()))
             assigned_in = self._assigned_in()
             self.containers.note_assigned(keys, assigned_in, group)
-            delete = partial(self._delete_container, assigned_in)
+            delete = partial(self._delete_container, assigned_in, self._assigned().removed_containers)
             self.containers.retain(keys.union(map(container_key, local)), group, delete)
 
     def _assigned_in(self) -> str:
@@ -121,9 +121,9 @@ class TaskStorage:
         """Removes the log of a task that is no longer assigned."""
         files.remove_task_files(self._log_dir / task_id)
 
-    def _delete_container(self, assigned_in: str, key: str, container: KeptContainer) -> None:
-        if container.assigned_in != assigned_in:
-            # This leader has never assigned the container, so it may come from a backup that lacks it.
+    def _delete_container(self, assigned_in: str, removed: Collection[str], key: str, container: KeptContainer) -> None:
+        if container.assigned_in != assigned_in and key not in removed:
+            # This leader knows nothing of the container, so it may come from a backup that lacks it.
             parts = {"layer": self.snapshots.upper(key).parent, "log": self._log_dir / key}
             move_to_volume(key, container.name, parts, self.volumes)
             return

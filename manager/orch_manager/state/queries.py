@@ -15,16 +15,11 @@ from orch_model.prune_filters import has_label
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
-from orch_proto.backups_pb2 import BackupRecord, BackupSettings
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import (
     Cluster,
-    HostCertificate,
-    IssuerKeys,
-    Login,
     Network,
     Node,
-    Notifications,
     Object,
     RootCa,
     Secret,
@@ -64,9 +59,9 @@ def name_of(item: StoreObject) -> str:
         return item.annotations.name
     if isinstance(item, Node):
         return item.spec.annotations.name or item.description.hostname
-    if isinstance(item, Notifications | HostCertificate | IssuerKeys | Login | BackupSettings | BackupRecord):
-        return item.id
-    return item.volume if isinstance(item, VolumeCopy) else item.spec.annotations.name
+    if isinstance(item, VolumeCopy):
+        return item.volume
+    return item.id if isinstance(item, InternalObject) else item.spec.annotations.name
 
 
 def labels_of(item: StoreObject) -> Mapping[str, str]:

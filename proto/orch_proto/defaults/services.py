@@ -39,6 +39,9 @@ BACKUP_MAX_PAUSE_MS: Final = _group.add(
 SNAPSHOT_TURN_MS: Final = _group.add(
     "wait of a snapshot for a task's start, stop or copy", 120_000, "ms", "limit", "the backup is tried again later"
 )
+REMOVED_CONTAINERS: Final = _group.add(
+    "removed containers on record for a node", 100, "count", "limit", "each removal rewrites the record"
+)
 VOLUME_DEPTH: Final = _group.add(
     "depth of directories in a volume that is copied", 255, "count", "limit", "each level keeps two descriptors open"
 )

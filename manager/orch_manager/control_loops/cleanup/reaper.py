@@ -10,14 +10,15 @@ from typing import Final
 
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, replay
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
 from orch_model.services.job_completions import is_attempt
 from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.restart import history_needed
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import Node, RemovedContainers, Service, Task
 
 #: The most tasks, and the most slots, that a step looks at.
 _VISITS_PER_STEP: Final = 200
@@ -37,6 +38,7 @@ class TaskReaper:
         """Scans all tasks."""
         self.__init__()  # type: ignore[misc]  # reinitialises every field
         replay(self.observe, reader.all(Task))
+        self._nodes = {record.id: None for record in reader.all(RemovedContainers)}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Queues tasks that may be deletable and slots whose history has grown."""
@@ -62,12 +64,18 @@ class TaskReaper:
         self._candidates.update({task_id: None for task_id, at_ms in self._due_ms.items() if at_ms <= now_ms})
         on_nodes = (task for node_id in self._nodes for task in transaction.find(Task, node_id=node_id))
         self._candidates.update({task.id: None for task in on_nodes if task.desired_state == task_states.REMOVE})
-        self._nodes.clear()
+        for node_id in list(self._nodes):
+            if transaction.get(Node, node_id) is None and transaction.get(RemovedContainers, node_id) is not None:
+                if not transaction.has_room():
+                    return None
+                transaction.stage_delete(RemovedContainers, node_id)
+            del self._nodes[node_id]
         for task_id in list(islice(self._candidates, _VISITS_PER_STEP)):
-            if not transaction.can_stage(Task, task_id):
+            task = transaction.get(Task, task_id)
+            lacks_room_for_record = task is not None and is_standalone(task) and not transaction.has_room(2)
+            if lacks_room_for_record or not transaction.can_stage(Task, task_id):
                 return None
             del self._candidates[task_id]
-            task = transaction.get(Task, task_id)
             if task is not None and not task_states.should_run(task):
                 attempt(task, self._reap, transaction, task)
         for slot in list(islice(self._slots, _VISITS_PER_STEP)):
@@ -84,6 +92,8 @@ class TaskReaper:
     def _reap(self, transaction: Transaction, task: Task) -> None:
         if self._is_deletable(transaction, task):
             transaction.stage_delete(Task, task.id)
+            if is_standalone(task):
+                _record_removal(transaction, task)
         elif task_states.is_terminal(task):
             self._slots[task.service_id, slot_of(task)] = None
 
@@ -102,6 +112,19 @@ class TaskReaper:
         # If the node returns, it stops the task because its assignments no longer include it.
         now_ms = transaction.now_unix_ms
         return self._due_ms.setdefault(task.id, now_ms + defaults.UNREACHABLE_TASK_REMOVAL_MS) <= now_ms
+
+
+def _record_removal(transaction: Transaction, run: Task) -> None:
+    """Lets a node delete the files of a removed container, even if it first hears of that from another leader."""
+    container = transaction.get(Service, run.service_id)
+    is_removed = container is not None and container.pending_delete
+    if not is_removed or transaction.get(Node, run.node_id) is None or not is_converted(cluster_of(transaction)):
+        return
+    record = copy_of(transaction.get(RemovedContainers, run.node_id) or RemovedContainers(id=run.node_id))
+    if run.service_id not in record.service_ids:
+        record.service_ids.append(run.service_id)
+        del record.service_ids[: -defaults.REMOVED_CONTAINERS]
+        transaction.stage(record)
 
 
 def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None:
