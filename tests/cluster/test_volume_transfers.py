@@ -175,6 +175,8 @@ def test_an_interrupted_move_loses_nothing_and_can_be_repeated(
     assert "Traceback" not in log.read_text()
     where, root = database(cluster)
     assert where == target or (move.returncode and step != "starting"), log.read_text()
+    if fault == "manager":
+        assert move.returncode == 0, log.read_text()
     assert (root / "data/rows").read_bytes() == rows
     append(root / "data/rows", b"before the repeat\n")
     wait_until_clean(cluster)

@@ -153,6 +153,9 @@ class Restore(Transfer):
             await self._read(planning.check_default_target, Plan(self._what, volumes, source, source, force=True))
             return [source]
         suitable = await self._read(planning.suitable_targets, self._what, volumes, source)
+        if self._request.new_name:
+            # The constraints of the original's users may keep its data off some workers. A manager has the key anyway.
+            suitable.sort(key=lambda node_id: node_id != self._leader.node_id)
         # The users' other volumes may have been brought back already.
         others = await self._read(_other_volumes, volumes, source)
         attracting = {copy.node_id for name in others for copy in current_copies(self._store, name)}

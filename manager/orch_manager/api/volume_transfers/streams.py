@@ -145,7 +145,9 @@ class TransferStreams:
                     continue  # progress must not fill the queue of a slow client
                 counts = ImageTransfer(phase=output.image_transfer.phase, done_bytes=output.image_transfer.done_bytes)
                 counts.MergeFrom(end.shown)
-                if counts.total_bytes:
+                if counts.phase == ImageTransfer.PHASE_RESTORING:  # the node estimates, and the total is exact
+                    counts.done_bytes = min(counts.done_bytes, counts.total_bytes)
+                elif counts.total_bytes:
                     counts.total_bytes = max(counts.total_bytes, counts.done_bytes)
                 self._outputs.put_nowait(RelayOutput(image_transfer=counts))
         watching.cancel()
