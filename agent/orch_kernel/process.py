@@ -168,6 +168,13 @@ def effective_capabilities() -> int:
     return int(low | high << 32)
 
 
+def keep_only_capabilities(mask: int) -> None:
+    """Gives up all other capabilities, also for programs that root executes. It needs no CAP_SETPCAP."""
+    kept = mask & effective_capabilities()
+    set_capabilities(kept, kept, 0)
+    prctl(PR_SET_NO_NEW_PRIVS, 1)
+
+
 def create_files_as(owner: int) -> None:
     """Makes `owner` the user and group of new files, preserving the effective capabilities (setfsuid(2)).
 

@@ -62,9 +62,7 @@ def main(descriptor: int) -> None:
     for path in filter(Path.is_dir, sources):
         directory = os.open(path, os.O_PATH)
         mounts.set_mount_attributes(directory, mounts.MOUNT_ATTR_NODEV | mounts.MOUNT_ATTR_NOEXEC, recursive=True)
-    kept = launch.capabilities & process.effective_capabilities()
-    process.set_capabilities(kept, kept, 0)
-    process.prctl(process.PR_SET_NO_NEW_PRIVS, 1)  # otherwise root would get the others back from execve
+    process.keep_only_capabilities(launch.capabilities)
     os.execve(program, launch.command, launch.environment)  # noqa: S606 -- orchd has written the launch
 
 

@@ -27,18 +27,15 @@ from orch_agent.volumes.store import VolumeError
 from orch_agent.volumes.unpacking import NoSpace, require_space
 from orch_kernel import KernelError, mounts, private_root, process
 from orch_proto import defaults
+from orch_runtime.capabilities import capability_mask
 from orch_support.helper_protocol import AgentChannel, HelperError, Message, serve
 
 _Size = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 PROGRAM_PATH: Final = "/usr/local/bin:/usr/bin:/bin"
 _PROGRAMS: Final = ("/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache")
-#: All of rsync's processes die with this one. They see no other process and no network, and cannot change a mount.
-_CONFINED: Final = (
-    "setpriv", "--pdeathsig=KILL",
-    "unshare", "--pid", "--net", "--ipc", "--kill-child",
-    "setpriv", "--no-new-privs", "--inh-caps=-all",
-    "--bounding-set=-all,+chown,+dac_override,+fowner,+fsetid,+setfcap,+mknod",
-)  # fmt: skip
+_CAPABILITIES: Final = ["CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP", "CAP_MKNOD"]
+#: rsync's other processes exit once its first is gone. orchd's systemd unit allows no PID namespace.
+_DYING_WITH_PARENT: Final = ("setpriv", "--pdeathsig=KILL")
 _RSYNC: Final = (
     "rsync", "--archive", "--hard-links", "--acls", "--numeric-ids", "--delete", "--modify-window=-1",
     "--xattrs", "--filter=+x user.*", "--filter=+x security.capability", "--filter=-x *",
@@ -47,7 +44,7 @@ _RSYNC: Final = (
 #: rsync's statuses for files that it could not read and for files that have vanished. A later pass copies them.
 _INCOMPLETE: Final = (23, 24)
 _PROGRESS: Final = re.compile(rb"\r *(\d+) +\d+%")
-_COMPLAINT: Final = re.compile(rb"(?:rsync|setpriv|unshare|file has vanished)[^\r\n]{1,500}")
+_COMPLAINT: Final = re.compile(rb"(?:rsync|setpriv|file has vanished)[^\r\n]{1,500}")
 _LIVE_PASSES: Final = 3
 _SPACE_CHECK_S: Final = 0.1
 
@@ -93,6 +90,9 @@ def _confine(group: tuple[Directories, ...]) -> None:
         tree = os.open(path, os.O_PATH | os.O_CLOEXEC)
         mounts.set_mount_attributes(tree, added | mounts.MOUNT_ATTR_NOSYMFOLLOW, recursive=True, name=str(path))
         os.close(tree)
+    process.unshare(process.CLONE_NEWNET)
+    process.keep_only_capabilities(capability_mask(_CAPABILITIES))
+    process.prctl(process.PR_SET_DUMPABLE, 0)  # rsync must not trace this process, which has a thread outside
 
 
 def _output(pipe: int, copy: Path) -> Iterator[bytes]:
@@ -114,7 +114,7 @@ def _rsync(directories: Directories, size: TreeSize, agent: AgentChannel, *, is_
     # The agent removes the copy once this process's standard output is closed. rsync holds it open until it is gone.
     held = os.dup(1)
     rsync = subprocess.Popen(
-        [*_CONFINED, *_RSYNC, *options, f"{directories.source}/", f"{directories.copy}/"],
+        [*_DYING_WITH_PARENT, *_RSYNC, *options, f"{directories.source}/", f"{directories.copy}/"],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         env={"PATH": PROGRAM_PATH},
