@@ -39,7 +39,9 @@ run_part() {
       group alembic fetch_alembic /var/cache/orch-tests/alembic
       alone releases tests/cluster/test_careful_releases.py --tier long ;;
     routes) root_group routes "${routes[@]}" --tier long --dist worksteal ;;
-    volumes) root_group volumes "${volumes[@]}" --tier long --dist worksteal ;;
+    volumes)
+      fetch_image_packages debian
+      root_group volumes "${volumes[@]}" --tier long --dist worksteal ;;
     load) alone load "${load[@]}" --tier long ;;
     etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" ;;
     versions)

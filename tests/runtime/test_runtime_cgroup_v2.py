@@ -29,9 +29,11 @@ def test_clone_freeze_kill(tmp_path: Path) -> None:
                 os.sched_yield()
         os.close(directory)
         assert backend.processes("c") == [pid]
+        assert not backend.is_frozen("c")
         backend.freeze("c", frozen=True)
         events = Path(f"{mount}/orch-test-{os.getpid()}/n/c/cgroup.events")
         wait_for(lambda: "frozen 1" in events.read_text(), "frozen")
+        assert backend.is_frozen("c")
         backend.kill("c")
         exited = os.waitid(P_PIDFD, pidfd, os.WEXITED)
         os.close(pidfd)

@@ -15,6 +15,7 @@ from orch_agent.task.context import TaskContext
 from orch_agent.task.controller import TaskController
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.finished_jobs import FinishedJobs
+from orch_agent.task.freeze_gate import FreezeGate
 from orch_agent.task.health import HealthPlan
 from orch_agent.task.pods import PodLinks
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
@@ -159,6 +160,7 @@ def make_harness(
     remembered: TaskDependencies | None = None,
     record: TaskRecord | None = None,
     pods: PodLinks | None = None,
+    freezes: FreezeGate | None = None,
 ) -> TaskHarness:
     runtime = runtime or ScriptedRuntime()
     remembered = remembered or TaskDependencies()
@@ -174,6 +176,7 @@ def make_harness(
         finished_jobs=FinishedJobs(directory.parent / "finished-jobs"),
         report=lambda _task_id, status: reported.append(status),
         pods=PodLinks() if pods is None else pods,
+        freezes=freezes or FreezeGate(),
     )
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))
     if recorded is not None:

@@ -133,3 +133,20 @@ def test_only_the_tasks_own_failures_count(error: Exception, monkeypatch: pytest
     view = asyncio.run(probing)
     expected = (types.HEALTH_STATE_UNHEALTHY, 3) if counts else (types.HEALTH_STATE_HEALTHY, 2)
     assert (view.state, view.failing_streak) == expected
+
+
+def test_probe_that_fails_during_a_freeze_does_not_count() -> None:
+    """A snapshot cannot make a task unhealthy, and does not use up its start period."""
+    execute = AsyncMock(return_value=Mock(timed_out=True))
+    probing = run_next_probe(
+        Mock(execute=execute),
+        "task",
+        replace(PLAN, interval_s=0, retries=1, start_period_s=80),
+        HealthView(),
+        age_s=lambda: 100,
+        is_paused=lambda: False,
+        connect=Mock(),
+        frozen_s=lambda: 30 if execute.called else 0,
+    )
+    assert asyncio.run(probing).failing_streak == 0
+    assert execute.call_count == 2
