@@ -10,18 +10,20 @@ from __future__ import annotations
 from orch_manager.releases.completed_work import may_complete
 from orch_manager.releases.dependencies import UNCHECKED, ServiceLookup, is_abandoned, unmet_condition
 from orch_manager.releases.pods import pod_obstacle, waiting_together
+from orch_manager.releases.revision_choice import is_held, shares_slots
 from orch_manager.releases.service_outcomes import only_needs_time
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import is_job, is_scheduled, is_stopped
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped
 from orch_model.services.pods import partner_of
 from orch_model.services.revisions import is_stable, is_waiting
 from orch_model.services.verdict import start_trial_of_count
 from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_IN_PROGRESS,
+    RELEASE_OUTCOME_MONITORED,
     WAIT_REASON_CONDITION,
     WAIT_REASON_START,
     WAIT_REASON_STOPPED_SERVICE,
@@ -29,7 +31,7 @@ from orch_proto.objects_pb2 import (
     Service,
     Task,
 )
-from orch_proto.types_pb2 import CANARY_STAGE_STARTING, UPDATE_STATE_UPDATING
+from orch_proto.types_pb2 import CANARY_STAGE_STARTING, UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
 
 
 def as_stopped(service: Service, now_ms: int) -> Service:
@@ -39,7 +41,20 @@ def as_stopped(service: Service, now_ms: int) -> Service:
     edited.idle_since_unix_ms = 0
     if edited.HasField("autoscale"):
         edited.autoscale.short_since_unix_ms = 0
+    if _is_spreading(service):
+        # Otherwise, the start would give every slot to an unproven candidate, including those that still worked.
+        edited.update_status.state = UPDATE_STATE_PAUSED
+        edited.update_status.message = "update paused: the service was stopped before it had finished"
     return edited
+
+
+def _is_spreading(service: Service) -> bool:
+    """Returns whether an unproven update is under way, and the stable revision could still return to a slot."""
+    if not shares_slots(service) or is_held(service) or service.rolls_with_pod:
+        return False
+    if service.update_status.state != UPDATE_STATE_UPDATING or service.outcome == RELEASE_OUTCOME_MONITORED:
+        return False
+    return len(service.previous.lost_slots) < (desired_tasks(service) or 1)
 
 
 def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:

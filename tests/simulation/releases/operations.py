@@ -155,6 +155,8 @@ class Maintain(Operation):
         return f"Maintain({self.meanwhile}, only_site={self.only_site})"
 
     async def run(self, world: World) -> Result:
+        if any(each.role == "migration" for each in world.processes.values()):
+            await asyncio.sleep(30)  # its restart policy would not repeat it after an interruption
         hold = await world.api.stacks.stop("shop", *([world.site] if self.only_site else []), wait=False)
         stop = await self.wait(world.api.stacks.follow_hold(hold, timeout_s=TIMEOUT_S))
         assert stop.status == "done" or not all(node.connected for node in world.nodes), stop.text

@@ -54,6 +54,21 @@ def test_a_revision_that_never_ran_is_not_stable() -> None:
     assert [each.release for each in story.now.of("site")] == [1, 1]
 
 
+@pytest.mark.parametrize("deploy", [Deploy("unplaceable"), Deploy("crashes", hurry=True)], ids=str)
+def test_a_stop_does_not_spread_an_unproven_update(deploy: Deploy) -> None:
+    assert [each.release for each in play(Shape(), Deploy(), deploy, Maintain()).now.of("site")] == [1, 1]
+
+
+def test_an_interrupted_update_can_be_resumed() -> None:
+    story = play(Shape(pod=True), Deploy(), Deploy(hurry=True), Maintain(), ops.Resume())
+    assert story.now.history[2] == "succeeded"
+
+
+def test_an_update_that_has_taken_the_data_keeps_its_failure_action() -> None:
+    shape = Shape(replicas=1, order="stop-first", failure_action="rollback", health_check=False, volume=True)
+    assert play(shape, Deploy(), Deploy("crashes", hurry=True), Maintain()).now.good_sites
+
+
 def test_a_long_stop_fails_no_update_and_promotes_no_canary() -> None:
     story = play(Shape(canary=True, route=True), Deploy(), Deploy(), Maintain(ops.Wait(660)))
     assert sorted(each.release for each in story.now.of("site")) == [1, 2]
