@@ -68,7 +68,8 @@ def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked
 def list_lost(reader: StoreReader, name: str) -> list[NodeResponse]:
     """Answers for the removed nodes with lost copies. `name` is the only volume that was asked for, or empty."""
     responses: dict[str, NodeResponse] = {}
-    for copy in reader.find(VolumeCopy, volume=name) if name else reader.all(VolumeCopy):
+    copies = reader.find(VolumeCopy, volume=name) if name else reader.all(VolumeCopy)
+    for copy in copies:
         if copy.state == LOST:
             empty = NodeResponse(node_id=copy.node_id, node_hostname=copy.node_name)
             listed = responses.setdefault(copy.node_id, empty).result.volume_list

@@ -13,6 +13,7 @@ from simulation.releases.operations import (
     FollowAdvice,
     GiveUpVolumes,
     LoseNode,
+    Maintain,
     MoveVolume,
     Pause,
     Promote,
@@ -173,6 +174,12 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
     ),
     "scaling-splits-volume": (Shape(replicas=1, volume=True), Deploy(), Scale(2)),
     "stable-revision-splits-volume": (Shape(replicas=1, volume=True), Deploy(), Deploy("unplaceable"), Scale(2)),
+    "waking-task-blocks-its-replacement": (
+        Shape(replicas=1, one_per_node=True, route=True, idle=True, volume=True),
+        Deploy(),
+        Deploy("unplaceable"),
+        Maintain(Deploy()),
+    ),
     "autoscaling-splits-volume": (Shape(replicas=1, route=True, autoscale=True, volume=True), Deploy(), Visit(100)),
     "drain-strands-idle-service": (
         Shape(replicas=1, route=True, idle=True, volume=True),

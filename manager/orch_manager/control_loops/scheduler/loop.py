@@ -115,7 +115,9 @@ class Scheduler:
         self._crowded_out.pop(task_id, None)
         had_node = isinstance(old, Task) and old.node_id
         has_ended = task is None or task_states.is_terminal(task) or not task_states.should_run(task)
-        if had_node and has_ended:
+        # A replacement that came before the handover may now ask for the old task's room.
+        hands_over = task and isinstance(old, Task) and task.handover_since_unix_ms > old.handover_since_unix_ms
+        if had_node and (has_ended or hands_over):
             self._retry(self._crowded_out)
 
     def _retry(self, task_ids: Iterable[str] | None = None) -> None:
