@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from backup_targets import s3_target, sftp_target
 
+from backup_targets import s3_target, sftp_target
 from cluster import database_writers
 from cluster.database_writers import DATABASES
 from cluster.playground_driver import Playground, unique_subnet, wait_for

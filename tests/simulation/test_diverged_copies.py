@@ -88,7 +88,11 @@ async def assert_kept(cluster: SimulatedCluster) -> None:
     with pytest.raises(FailedPrecondition, match=REMOVAL):
         await call_node2(cluster, volume_remove={"name": "data"})
     assert "data" in (await call_node2(cluster, volume_prune={"all": True})).volume_prune.keep
+
+
+async def assert_removable(cluster: SimulatedCluster) -> None:
     await call_node2(cluster, volume_remove={"name": "data", "names_copy": True})
+    assert "node2" not in copies(cluster)
 
 
 @simulated
@@ -99,6 +103,7 @@ async def test_the_copy_of_a_returned_node_is_kept_and_reported(cluster: Simulat
     info = await cluster.manager.control._cluster.leader_view()
     assert [(copy.id, copy.state) for copy in info.left_behind_volumes] == [("node2/data", DIVERGED)]
     assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node1") == ["node0"]
+    await assert_removable(cluster)
 
 
 @simulated
@@ -131,6 +136,7 @@ async def test_a_copy_that_was_left_behind_is_kept(cluster: SimulatedCluster) ->
     await set_node2(cluster, "ACTIVE")
     await assert_kept(cluster)
     assert (state(cluster), disk.is_kept) == (LEFT_BEHIND, True)
+    await assert_removable(cluster)
 
 
 @simulated
@@ -218,6 +224,7 @@ def test_a_copy_without_a_record_is_kept(note: int, expected: int) -> None:
         await assert_kept(cluster)
         await restart_leader(cluster)
         assert state(cluster) == expected
+        await assert_removable(cluster)
 
     simulated(scenario)()
 
@@ -248,6 +255,7 @@ async def test_a_superseded_copy_is_kept_once_its_successor_is_lost(cluster: Sim
     await client(cluster).volumes.remove("data")
     await asyncio.sleep(5)
     await assert_kept(cluster)
+    await assert_removable(cluster)
 
 
 @simulated
@@ -289,6 +297,7 @@ async def test_the_superseded_copies_of_the_first_release_are_kept(cluster: Simu
     await cluster.store.update(as_first_release, reason="test")
     await cluster.store.update(convert, reason="test")
     await assert_kept(cluster)
+    await assert_removable(cluster)
 
 
 async def restart_leader(cluster: SimulatedCluster) -> None:
