@@ -10,8 +10,8 @@ from typing import Final
 from orch_agent.errors import RelayFailed
 
 _QUOTED_CHARACTERS_MAX: Final = 300
-#: The names of a volume's files are a user's choice, and must not decide what an error means.
-_VOLUME_PATH: Final = re.compile(r"(?<!\S)(/restore)?/data/.*?(?=: |$)")
+#: The names of a volume and its files are a user's choice, and must not decide what an error means.
+_VOLUME_PATH: Final = re.compile(r"((?<!\S)/(restore|data)|(?<=error for ))/.*?(?=: |$)|(?<=/volumes/)[\w.-]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ DENIED: Final = Fault(
     "PERMISSION_DENIED",
     "the backup target denies access",
     "give it credentials that may read, write and delete there (--env-file, or --ssh-key without a passphrase)",
-    "access ?denied|permission denied|forbidden|unauthorized|access key|signature|token.* expired"
+    "access ?denied|permission denied| forbidden| unauthorized|access key| signature|token.* expired"
     "|no credentials found|authorization header|/target.*read-only file system",
 )
 UNREACHABLE: Final = Fault(
@@ -103,7 +103,7 @@ DAMAGED: Final = Fault(
     "DATA_LOSS",
     "the repository is damaged",
     "restore an earlier backup (--at) if you need the data; for sound new backups, move the repository's "
-    "directory at the target aside and run: orch backup run",
+    "directory at the target aside and run: orch backup run && orch backup check",
     "ciphertext|invalid data returned|contains errors|does not match|not found in (index|repo)|is damaged|zero size"
     r"|already contains (keys|snapshots)|too (short|small)|load\(<(data|index)/.*(not exist|no such file)"
     "|(readfull|streampack).*(not exist|no such file|eof)|invalid character|end of json",

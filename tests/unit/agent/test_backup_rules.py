@@ -64,6 +64,12 @@ def test_an_outage_is_not_damage() -> None:
     assert failures.explain(lines).fault is failures.UNREACHABLE
 
 
+def test_names_do_not_decide_an_error() -> None:
+    """A volume gets its repository whatever it and the bucket are called."""
+    lines = ["Fatal: unable to open config file: key does not exist", "s3:host/signatures/volumes/accessdenied"]
+    assert failures.explain(lines).fault is failures.NO_REPOSITORY
+
+
 def test_a_cut_state_is_not_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the leader hangs up before the end of the data, restic never starts."""
     run = AsyncMock()
