@@ -63,7 +63,10 @@ class Backups:
         """Returns the backups that the target has of a volume, or without one of the state, oldest first."""
         request = backups.ListBackupsRequest(repository=repository_of(volume) if volume else STATE)
         with rpc_errors(f"list the backups of {volume or 'the state'}"):
-            return list((await self._connection.control.ListBackups(request, timeout=_TARGET_TIMEOUT_S)).backups)
+            response = await self._connection.control.ListBackups(request, timeout=_TARGET_TIMEOUT_S)
+        for warning in response.warnings:
+            self._connection.on_notice(Notice(f"warning: {warning}"))
+        return list(response.backups)
 
     async def run(
         self, volumes: Sequence[str] = (), *, on_progress: OnProgress = None, on_saved: OnSaved = None

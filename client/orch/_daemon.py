@@ -175,6 +175,7 @@ class Daemon:
         target: BackupTarget,
         recovery_key: str,
         *,
+        at: int = 0,
         keep_nodes: bool = False,
         advertise_address: str = "",
         listen_address: str = "",
@@ -185,6 +186,7 @@ class Daemon:
 
         Unless `keep_nodes` is set, the old nodes are removed and their volumes are lost until `Volumes.restore` brings
         them back. On a node of that cluster, this only loads the missing images.
+        `at` chooses the last state up to that time, in Unix milliseconds.
 
         Raises:
             FailedPrecondition: the target cannot be read, the key is wrong, or the node is in another cluster.
@@ -194,6 +196,7 @@ class Daemon:
             target=target,
             recovery_key=recovery_key,
             keep_nodes=keep_nodes,
+            at_unix_ms=at,
         )
         with rpc_errors("restore the cluster"):
             async with closing_call(self._connection.daemon.RestoreFromTarget(request)) as reports:

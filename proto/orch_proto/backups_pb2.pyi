@@ -419,7 +419,9 @@ class BackupCall(_message.Message):
 
     @_builtins.property
     def description(self) -> Global___SavedBackup:
-        """For a new backup. The node adds to the time what passes until the snapshot, and fills in what it measures."""
+        """For a new backup. The node adds to the time what passes until the snapshot, and fills in what it measures.
+        For STEP_FORGET, it has the present time and the team whose backups `keep` applies to.
+        """
 
     @_builtins.property
     def backup_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -576,21 +578,25 @@ class ListBackupsResponse(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupRecord]: ...
     @_builtins.property
     def backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___SavedBackup]:
         """Oldest first."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         records: _abc.Iterable[Global___BackupRecord] | None = ...,
         backups: _abc.Iterable[Global___SavedBackup] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "records", b"records", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -483,9 +483,12 @@ class RestoreFromTargetRequest(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     RECOVERY_KEY_FIELD_NUMBER: _builtins.int
     KEEP_NODES_FIELD_NUMBER: _builtins.int
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     recovery_key: _builtins.str
     keep_nodes: _builtins.bool
     """As after a restore from a file. Otherwise the nodes are removed, and their volumes are lost."""
+    at_unix_ms: _builtins.int
+    """Use the last state up to this second. 0: the newest."""
     @_builtins.property
     def options(self) -> Global___RestoreClusterRequest:
         """Without data."""
@@ -501,10 +504,11 @@ class RestoreFromTargetRequest(_message.Message):
         target: _backups_pb2.BackupTarget | None = ...,
         recovery_key: _builtins.str = ...,
         keep_nodes: _builtins.bool = ...,
+        at_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_nodes", b"keep_nodes", "options", b"options", "recovery_key", b"recovery_key", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "keep_nodes", b"keep_nodes", "options", b"options", "recovery_key", b"recovery_key", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

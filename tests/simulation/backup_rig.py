@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
+from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.relay.broker import RelayBroker
 from orch_proto.backups_pb2 import BackupCall, BackupRecord, BackupSelection, SavedBackup, SetBackupTargetRequest
-from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput, RelayResult
+from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput, RelayResult, VolumeReport
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.backups import read_backup
+from orch_rpc.errors import Unavailable
 from simulation.cluster import SimulatedCluster, stack
 from simulation.node_rig import running_cluster
 from simulation.virtual_time import run
@@ -23,6 +25,20 @@ from simulation.volume_rig import database
 URL = "s3:http://127.0.0.1:9/bucket"
 DATA = "volumes/shop_data"
 _SAVING = (BackupCall.STEP_SAVE_VOLUMES, BackupCall.STEP_SAVE_STATE, BackupCall.STEP_SAVE_IMAGE)
+
+
+class Nodes(TransferStreams):
+    """Nodes that agree to every step, unless they are unreachable."""
+
+    unreachable: Collection[str] = ()
+
+    @asynccontextmanager
+    async def open(self, what: str, node_id: str, _call: RelayCall) -> AsyncIterator[tuple[Any, VolumeReport]]:
+        if node_id in self.unreachable:
+            raise Unavailable(what, f"node {node_id} is unreachable")
+        end = AsyncMock()
+        end.step.return_value = end.reports.get.return_value = VolumeReport(fingerprint="same")
+        yield end, VolumeReport(is_empty=True)
 
 
 class Rig:
@@ -36,6 +52,8 @@ class Rig:
         self.calls: list[tuple[str, BackupCall]] = []
         #: The codes of the errors to answer with, by node or by step.
         self.faults: dict[str | int, str] = {}
+        #: What the nodes say about each listing.
+        self.warning = ""
 
     async def set_target(self, url: str = URL, key: str = "") -> Any:
         keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"} if url.startswith("s3:") else {}
@@ -83,6 +101,8 @@ class Rig:
             await asyncio.sleep(1)
             if call.step == BackupCall.STEP_SAVE_STATE:
                 read_backup(io.BytesIO(state))
+            if call.step == BackupCall.STEP_LIST and self.warning:
+                yield RelayOutput(warning=self.warning)
             if code := self.faults.get(node_id) or self.faults.get(call.step) or self._refusal(call):
                 yield RelayOutput(error=CallError(code=code, message="it went wrong", advice="mend it"))
             else:

@@ -9,6 +9,7 @@ import pytest
 
 from orch_manager.backups import operations
 from orch_manager.relay.image_copies import ImageCopies
+from orch_manager.state import task_states
 from orch_manager.state.backups import settings_of
 from orch_manager.state.volume_copies import record_restored
 from orch_proto import defaults
@@ -20,11 +21,12 @@ from orch_proto.backups_pb2 import (
     SavedBackup,
     SetBackupTargetRequest,
 )
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
-from simulation.backup_rig import DATA, Rig, with_target
+from simulation.backup_rig import DATA, Nodes, Rig, with_target
 from simulation.node_rig import DOWN_S
 from simulation.team_rig import call_as
 from simulation.volume_rig import database
@@ -194,3 +196,48 @@ async def test_a_team_sees_and_runs_only_its_own_backups(rig: Rig) -> None:
     await rig.run()
     await rig.check()
     assert not rig.calls
+
+
+@with_target
+async def test_a_damaged_or_deleted_backup_is_not_passed_over_in_silence(rig: Rig) -> None:
+    """A volume whose only backup is damaged must not look like one that never had any."""
+    await rig.protect()
+    await rig.run()
+    rig.repositories[DATA].pop()
+    rig.warning = "one is damaged"
+    api = rig.control._transfers
+    streams = Nodes(api.registry, api.broker)
+    restore = api.transfer(streams, VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name="shop_data"))
+    warnings = [output.warning async for output in streams.run(restore.run(None))]
+    assert rig.warning in warnings
+    assert any("is missing from the target" in each for each in warnings)
+    request = ListBackupsRequest(repository=DATA)
+    assert (await rig.control.ListBackups(request, None)).warnings == [rig.warning]
+    rig.repositories[DATA].clear()
+    with pytest.raises(FailedPrecondition, match=rig.warning):
+        await rig.control.ListBackups(request, None)
+
+
+@with_target
+async def test_a_check_that_waits_for_a_backup_holds_up_no_other(rig: Rig) -> None:
+    """A team or a node can make its backup last for hours."""
+    await rig.protect()
+    work = rig.control._backups._operations
+    async with work._locked(DATA), asyncio.timeout(60):
+        waiting = asyncio.create_task(work.check(DATA, lambda _: None))
+        await asyncio.sleep(1)
+        await work.check("state", lambda _: None)
+    await waiting
+
+
+@with_target
+async def test_the_state_is_saved_when_a_long_migration_ends(rig: Rig) -> None:
+    """A restored cluster would otherwise run it again."""
+    spec = database(volume="shop_data", on="node2")
+    spec.task.restart.condition = RESTART_CONDITION_ON_FAILURE
+    await rig.protect(spec)
+    await asyncio.sleep(200)
+    before = rig.record("state").last.id
+    rig.cluster.agents[2].end_programs(task_states.COMPLETE)
+    await asyncio.sleep(70)
+    assert rig.record("state").last.id != before

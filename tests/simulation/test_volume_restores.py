@@ -3,44 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from orch_manager.api.volume_transfers import restores
-from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.backups.steps import BackupSteps
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
 from orch_model.backups.repositories import repository_of
 from orch_proto.backups_pb2 import BackupSettings, SavedBackup
 from orch_proto.control_pb2 import RemoveRequest, VolumeTransfer
-from orch_proto.node_pb2 import RelayCall, TransferredVolume, VolumeReport
+from orch_proto.node_pb2 import TransferredVolume
 from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
-from orch_rpc.errors import AlreadyExists, NotFound, Unavailable
+from orch_rpc.errors import AlreadyExists, NotFound
+from simulation.backup_rig import Nodes
 from simulation.cluster import SimulatedCluster
 from simulation.node_rig import DOWN_S
 from simulation.volume_rig import copies, database, deploy, places, simulated, tasks
 
 PAIR = ("data", "wal")
-
-
-class Nodes(TransferStreams):
-    """Nodes that agree to every step, unless they are unreachable."""
-
-    unreachable: Collection[str] = ()
-
-    @asynccontextmanager
-    async def open(self, what: str, node_id: str, _call: RelayCall) -> AsyncIterator[tuple[Any, VolumeReport]]:
-        if node_id in self.unreachable:
-            raise Unavailable(what, f"node {node_id} is unreachable")
-        end = AsyncMock()
-        end.step.return_value = end.reports.get.return_value = VolumeReport(fingerprint="same")
-        yield end, VolumeReport(is_empty=True)
 
 
 async def transfer(cluster: SimulatedCluster, request: VolumeTransfer, *unreachable: str) -> list[TransferredVolume]:
@@ -59,7 +44,7 @@ def saved(volume: str = "data", time_ms: int = 1500, **fields: Any) -> SavedBack
 async def restore(
     cluster: SimulatedCluster, backups: Sequence[SavedBackup], name: str = "data", **options: Any
 ) -> list[TransferredVolume]:
-    listing = AsyncMock(side_effect=lambda *call: [each for each in backups if each.repository == call[-1]])
+    listing = AsyncMock(side_effect=lambda *call: [each for each in backups if each.repository == call[2]])
     with (
         patch.object(BackupSteps, "list_backups", listing),
         patch.object(restores, "settings_of", return_value=BackupSettings()),
@@ -145,3 +130,18 @@ async def test_a_drain_tries_the_next_node(cluster: SimulatedCluster) -> None:
     """The least busy one has just stopped answering."""
     await transfer(cluster, VolumeTransfer(kind=VolumeTransfer.KIND_EVACUATE, source="node2"), "node0")
     assert places(cluster) == ["node1"]
+
+
+@simulated
+async def test_a_forged_group_restores_no_other_volume(cluster: SimulatedCluster) -> None:
+    """A node can write any tags, but only in the repositories of its own volumes."""
+    backups = [saved(), saved(time_ms=2000, group=PAIR), saved("wal", 2000, group=["wal"])]
+    assert [each.name for each in await restore(cluster, backups)] == ["data"]
+
+
+@simulated
+async def test_a_backup_from_the_future_is_restored_only_on_request(cluster: SimulatedCluster) -> None:
+    """A wrong clock must not hide all later backups."""
+    backups = [saved(), saved(time_ms=2**42)]
+    assert (await restore(cluster, backups))[0].backup_time_unix_ms == 1500
+    assert (await restore(cluster, backups, at_unix_ms=2**42))[0].backup_time_unix_ms == 2**42

@@ -102,8 +102,8 @@ NO_BACKUP: Final = Fault(
 DAMAGED: Final = Fault(
     "DATA_LOSS",
     "the repository is damaged",
-    "restore an earlier backup (--at) if you need the data; for sound new backups, move the repository's "
-    "directory at the target aside and run: orch backup run && orch backup check",
+    "for a volume's data, try an earlier backup (orch volume restore --at); for sound new backups, move the "
+    "repository's directory at the target aside and run: orch backup run && orch backup check",
     "ciphertext|invalid data returned|contains errors|does not match|not found in (index|repo)|is damaged|zero size"
     r"|already contains (keys|snapshots)|too (short|small)|load\(<(data|index)/.*(not exist|no such file)"
     "|(readfull|streampack).*(not exist|no such file|eof)|invalid character|end of json",

@@ -131,17 +131,21 @@ class ResticRepository:
         """Removes backups. Their space stays in use until `prune`."""
         await self._run(Command(["forget", *map(_checked, backup_ids)], writes=True))
 
-    async def keep_only(self, keep: Retention) -> None:
-        """Forgets the backups that `keep` does not keep, but never the newest."""
-        arguments = [
-            "forget",
-            f"--tag={tags.OWN_TAG}",
-            f"--keep-last={max(keep.last, 1)}",
-            f"--keep-hourly={keep.hourly}",
-            f"--keep-daily={keep.daily}",
-            f"--keep-weekly={keep.weekly}",
-            f"--keep-monthly={keep.monthly}",
-        ]
+    async def keep_only(self, keep: Retention, *, now_ms: int = 0, team: str = "") -> None:
+        """Forgets a team's backups that `keep` does not keep, but never the newest.
+
+        Those that a wrong clock has dated after `now_ms` stay, and take the place of no other.
+        """
+        backups = await self.backups()
+        own = [each for each in backups if each.team == team]
+        ahead = sum(0 < now_ms < each.time_unix_ms for each in own)
+        counts = {field.name: getattr(keep, field.name) for field in Retention.DESCRIPTOR.fields}
+        counts["last"] = max(keep.last, 1)
+        if len(own) <= counts["last"] + ahead:
+            return
+        arguments = ["forget", f"--tag={tags.OWN_TAG},team={team}" if team else f"--tag={tags.OWN_TAG}"]
+        arguments += [f"--keep-tag=team={other}" for other in sorted({each.team for each in backups} - {"", team})]
+        arguments += [f"--keep-{name}={count + ahead if count else 0}" for name, count in counts.items()]
         await self._run(Command(arguments, writes=True))
 
     async def prune(self) -> None:

@@ -3,29 +3,48 @@
 from __future__ import annotations
 
 import io
+import time
 from functools import partial
-from typing import IO
+from typing import IO, Final
 
+from orch_agent.backups.failures import DAMAGED, ResticFailed
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.errors import RelayFailed
 from orch_model.backups.repositories import STATE, unlocked
+from orch_model.backups.times import at_option, backups_until
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupTarget, SavedBackup
 
+_PUT_BACK: Final = "put back an earlier version of the directory `state` at the target"
 
-async def read_newest_state(target: BackupTarget, recovery_key: str) -> tuple[SavedBackup, bytes, list[str]]:
-    """Returns the newest backup of the state, its file, and any warnings. It writes nothing to the target.
+
+async def read_newest_state(
+    target: BackupTarget, recovery_key: str, at_ms: int = 0
+) -> tuple[SavedBackup, bytes, list[str]]:
+    """Returns the newest backup of the state up to `at_ms`, its file, and any warnings. It changes nothing.
 
     Raises:
         RelayFailed: with one of the codes that `BackupCall` lists.
     """
     repository = await ResticRepository(target, unlocked(STATE, recovery_key)).open()
-    backups = await repository.backups()
-    if not backups:
+    listed = await repository.backups()
+    if not listed and repository.warnings:
+        raise RelayFailed(DAMAGED.code, "every backup of the state is damaged", _PUT_BACK)
+    if not listed:
         raise RelayFailed("NOT_FOUND", "the target has no backup of a cluster's state", "check its URL")
+    backups, warnings = backups_until(listed, at_ms, int(time.time() * 1000))
+    if not backups:
+        raise RelayFailed("NOT_FOUND", "no backup of the state is that old", f"the oldest is {at_option(listed[0])}")
+    *earlier, newest = backups
     file = io.BytesIO()
-    await repository.read_file(backups[-1].id, partial(append_to_state, file))
-    return backups[-1], file.getvalue(), repository.warnings
+    try:
+        await repository.read_file(newest.id, partial(append_to_state, file))
+    except ResticFailed as error:
+        if error.fault is not DAMAGED:
+            raise
+        advice = f"try the state before it: {at_option(earlier[-1])}" if earlier else _PUT_BACK
+        raise RelayFailed(error.code, error.reason, advice) from error
+    return newest, file.getvalue(), repository.warnings + warnings
 
 
 def append_to_state(file: IO[bytes], data: bytes) -> None:

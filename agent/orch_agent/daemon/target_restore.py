@@ -43,7 +43,7 @@ class TargetReader:
     async def read_state(self) -> tuple[SavedBackup, bytes, list[str]]:
         """Works like `read_newest_state`, but raises `FailedPrecondition`."""
         try:
-            return await read_newest_state(self._request.target, self._request.recovery_key)
+            return await read_newest_state(self._request.target, self._request.recovery_key, self._request.at_unix_ms)
         except RelayFailed as error:
             raise FailedPrecondition(CANNOT_RESTORE, error.reason, error.advice) from error
 

@@ -87,11 +87,14 @@ class BackupApi:
             _require_names(what, [volume_of(repository)])
         if not _is_visible(self._store, repository):
             raise out_of_scope(caller.team, subject_of(repository))
+        settings = records.require_settings(self._store, what)
+        warnings: list[str] = []
         with self._slots.hold(caller.share, _too_many(what)):
-            backups = await self._steps.list_backups(what, records.require_settings(self._store, what), repository)
+            backups = await self._steps.list_backups(what, settings, repository, warnings)
         return ListBackupsResponse(
             records=[record for record in visible if record.id == repository],
             backups=[backup for backup in backups if caller.team in ("", backup.team)],
+            warnings=warnings,
         )
 
     async def run(self, selection: BackupSelection) -> AsyncGenerator[RelayOutput]:

@@ -188,7 +188,7 @@ class BackupOperations:
     async def check(self, repository: str, report: Reporter) -> None:
         """Reads a whole repository. Damage stays on record until a check finds none."""
         what = f"the check of the backups of {subject_of(repository)} failed"
-        async with self._checking, self._locked(repository):
+        async with self._turn_to_check(repository):
             settings = records.require_settings(self._store, what)
             try:
                 await self._verify(what, settings, repository, report)
@@ -197,6 +197,22 @@ class BackupOperations:
                     await records.write(self._store, what, settings, partial(_set_damage, repository, error))
                 raise
             await records.write(self._store, what, settings, partial(_set_damage, repository, None))
+
+    @asynccontextmanager
+    async def _turn_to_check(self, repository: str) -> AsyncIterator[None]:
+        """Holds neither lock while it waits for the other. A long backup or check would hold up those of others."""
+        lock = self._locks.setdefault(repository, asyncio.Lock())
+        while True:
+            async with lock:
+                if not self._checking.locked():
+                    async with self._checking:
+                        yield
+                    return
+            async with self._checking:
+                if not lock.locked():
+                    async with lock:
+                        yield
+                    return
 
     async def _verify(self, what: str, settings: BackupSettings, repository: str, report: Reporter) -> None:
         record = record_of(self._store, repository)
@@ -281,6 +297,7 @@ class BackupOperations:
         call = backup_call(settings, BackupCall.STEP_FORGET, repository)
         prune = schedule.is_prune_due(record, self._clock.unix_ms())
         call.MergeFrom(BackupCall(keep=keep, backup_ids=backup_ids, prune=prune))
+        call.description.CopyFrom(SavedBackup(time_unix_ms=self._clock.unix_ms(), team=record.last.team))
         try:
             left = await self._steps.run(what, node_id, call)
         except StepFailed as error:

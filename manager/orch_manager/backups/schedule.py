@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import repeat
 from typing import Final
 
 from orch_manager.store.schema import copy_of
-from orch_model.services.cron import due_times
+from orch_model.services.cron import NEVER_MS, due_times
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupFailure, BackupPolicy, BackupRecord, Retention, SavedBackup
 from orch_proto.specs_pb2 import ScheduleConfig
@@ -104,4 +105,5 @@ def retention(policies: Sequence[BackupPolicy]) -> Retention:
 
 
 def _due_times(policy: BackupPolicy, after_ms: int) -> Iterator[int]:
-    return due_times(ScheduleConfig(cron=policy.cron, time_zone=policy.time_zone), after_ms)
+    yield from due_times(ScheduleConfig(cron=policy.cron, time_zone=policy.time_zone), after_ms)
+    yield from repeat(NEVER_MS)

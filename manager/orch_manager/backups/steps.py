@@ -82,14 +82,29 @@ class BackupSteps:
         self._broker = broker
         self.own_node_id = own_node_id
 
-    async def list_backups(self, what: str, settings: BackupSettings, repository: str) -> list[SavedBackup]:
-        """Returns the backups in a repository, oldest first. One that does not exist has none."""
+    async def list_backups(
+        self, what: str, settings: BackupSettings, repository: str, warnings: list[str] | None = None
+    ) -> list[SavedBackup]:
+        """Returns the readable backups in a repository, oldest first. One that does not exist has none.
+
+        With `warnings`, damaged backups are reported there, and it is an error if there are no others.
+        """
+
+        def report(output: RelayOutput) -> None:
+            if output.warning and warnings is not None:
+                warnings.append(output.warning)
+
+        call = backup_call(settings, BackupCall.STEP_LIST, repository)
         try:
-            return await self.run(what, self.own_node_id, backup_call(settings, BackupCall.STEP_LIST, repository))
+            backups = await self.run(what, self.own_node_id, call, report)
         except StepFailed as error:
             if error.cause is Cause.MISSING:
                 return []
             raise
+        if warnings and not backups:
+            advice = "there is no other; put back an earlier version of the repository at the target"
+            raise StepFailed(what, warnings[-1], advice, Cause.DAMAGED)
+        return backups
 
     async def run(
         self, what: str, node_id: str, call: BackupCall, report: Reporter = report_nothing, data: bytes = b""

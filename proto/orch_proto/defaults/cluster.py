@@ -310,6 +310,9 @@ BACKUP_STATE_INTERVAL_MS: Final = _group.add(
 BACKUP_RETRY_MS: Final = _group.add(
     "first retry of a failed backup", 60_000, "ms", "default", "then after 5, 25 and 125 minutes, and so on"
 )
+BACKUP_FUTURE_MS: Final = _group.add(
+    "time by which a restored backup may be ahead", 3_600_000, "ms", "limit", "a wrong clock has dated a later one"
+)
 BACKUPS_AT_ONCE: Final = _group.add(
     "nodes that save volumes at once", 4, "count", "limit", "they share the way to the target"
 )

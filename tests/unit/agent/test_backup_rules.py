@@ -14,9 +14,10 @@ from orch_agent.backups import failures, restic
 from orch_agent.backups.locks import ResticLock, stale_after_s
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.service import BackupCalls
+from orch_agent.backups.state import read_newest_state
 from orch_agent.errors import RelayFailed
 from orch_model.backups.targets import target_problem
-from orch_proto.backups_pb2 import BackupCall, BackupTarget, Repository, SavedBackup
+from orch_proto.backups_pb2 import BackupCall, BackupTarget, Repository, Retention, SavedBackup
 from orch_proto.node_pb2 import RelayInput
 
 SSH: dict[str, Any] = {"ssh_key": b"PRIVATE KEY", "known_hosts": "host key"}
@@ -99,3 +100,27 @@ def test_an_incomplete_backup_is_forgotten(tmp_path: Path, monkeypatch: pytest.M
     with pytest.raises(RelayFailed, match="could not be read"):
         asyncio.run(ResticRepository(DIRECTORY, STATE).save_directory(tmp_path, SavedBackup()))
     assert commands[-1] == ["forget", "0123abcd"]
+
+
+def test_the_retention_spares_the_present_and_other_teams(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A backup from the future takes no other's place, and the new owner of a name forgets only its own."""
+    run = AsyncMock()
+    monkeypatch.setattr(restic, "run", run)
+    backups = [SavedBackup(team="old"), *(SavedBackup(team="new", time_unix_ms=each) for each in (1, 2, 99))]
+    monkeypatch.setattr(ResticRepository, "backups", AsyncMock(return_value=backups))
+    asyncio.run(ResticRepository(DIRECTORY, STATE).keep_only(Retention(daily=3), now_ms=2, team="new"))
+    wanted = {"--keep-last=2", "--keep-daily=4", "--keep-weekly=0", "--tag=orch,team=new", "--keep-tag=team=old"}
+    assert wanted <= set(run.call_args.args[2].arguments)
+
+
+def test_an_earlier_state_can_be_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the newest is damaged, the advice has the time to ask for. No command lists them without a cluster."""
+    backups = [SavedBackup(time_unix_ms=each) for each in (1500, 2500, 2**42)]
+    monkeypatch.setattr(restic, "run", AsyncMock())
+    monkeypatch.setattr(ResticRepository, "backups", AsyncMock(return_value=backups))
+    read_file = AsyncMock(side_effect=[failures.ResticFailed(failures.DAMAGED), None])
+    monkeypatch.setattr(ResticRepository, "read_file", read_file)
+    with pytest.raises(RelayFailed) as raised:
+        asyncio.run(read_newest_state(DIRECTORY, "key"))
+    assert "--at 1970-01-01T00:00:01Z" in raised.value.advice
+    assert asyncio.run(read_newest_state(DIRECTORY, "key", 1000))[0] == backups[0]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_manager.backups import schedule
+from orch_model.services.cron import timing_problems
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, Retention
 
@@ -42,3 +43,11 @@ def test_a_group_keeps_what_any_of_its_volumes_asks_for() -> None:
     """The newest backup always stays."""
     policies = [BackupPolicy(keep={"daily": 3}), BackupPolicy(keep={"daily": 1, "weekly": 2})]
     assert schedule.retention(policies) == Retention(last=1, daily=3, weekly=2)
+
+
+def test_a_schedule_that_the_clock_always_skips() -> None:
+    """It is refused. One that a zone's new rules have made so neither stalls the leader nor ends its planning."""
+    policy = BackupPolicy(cron="* 2 * 3 0L", time_zone="Europe/Berlin")
+    assert "never due" in dict(timing_problems(policy.cron, policy.time_zone))["cron"]
+    assert not list(timing_problems("* 2 25 3 *", policy.time_zone))
+    assert schedule.planned(BackupRecord(), policy, 1_800_000_000_000).due_at_unix_ms

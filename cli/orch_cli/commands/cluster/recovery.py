@@ -18,6 +18,7 @@ from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.datastore import add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, addresses
+from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_time
@@ -119,6 +120,8 @@ def _configure_restore(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--from", dest="target", metavar="TARGET", help=text)
     text = "with --from: keep the old nodes and their volumes, because only the managers are lost"
     parser.add_argument("--keep-nodes", action="store_true", help=text)
+    text = "with --from: use the last state up to then, such as 2027-01-31T12:00:00Z or 3h; volumes stay the newest"
+    parser.add_argument("--at", default="", metavar="TIME", help=text)
     add_target_options(parser)
     add_addresses(parser)
     add_datastore(parser)
@@ -129,6 +132,8 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         raise UsageError("cannot restore", "it needs one source", "name either a file, or a backup target with --from")
     if arguments.target is not None:
         return await _restore_from_target(arguments)
+    if arguments.at:
+        raise UsageError("cannot restore", "a file has only one state", "leave out --at")
     if has_target_options(arguments):
         raise UsageError("cannot restore", "a file needs no credentials or key", "name a backup target with --from")
     if not os.access(arguments.file, os.R_OK):
@@ -169,6 +174,7 @@ async def _restore_from_target(arguments: argparse.Namespace) -> int:
 async def _restore_state(arguments: argparse.Namespace) -> str:
     """Restores the images and, unless an earlier attempt has done that, the state. Returns this node's ID."""
     what = "cannot restore the cluster"
+    at = parse_time(arguments.at)
     target = read_target(arguments.target, arguments)
     async with orch.connect_daemon(arguments.host) as daemon:
         node = await daemon.info()
@@ -180,7 +186,7 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
         if not key:
             raise UsageError(what, "no recovery key was given", "enter it at the prompt, or use --key-file")
         reports = daemon.restore_from(
-            target, key, keep_nodes=arguments.keep_nodes, datastore=datastore(arguments), **addresses(arguments)
+            target, key, at=at, keep_nodes=arguments.keep_nodes, datastore=datastore(arguments), **addresses(arguments)
         )
         with transfer_display() as show:
             async for report in reports:
@@ -192,6 +198,8 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
                     show(orch.TransferProgress(counts=report.transfer))
     result = report.result
     if is_continued:
+        if at:
+            warn("this host keeps the state that it has already restored; for another, use --at on a new host")
         print(f"Continuing the restore of cluster {result.cluster_id}.", flush=True)
     else:
         moment = format_time(result.state_time_unix_ms)

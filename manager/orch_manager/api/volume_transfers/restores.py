@@ -12,6 +12,7 @@ from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.api.volume_transfers.streams import NodeEnd
 from orch_manager.api.volume_transfers.transfer import Transfer
+from orch_manager.backups.records import record_of
 from orch_manager.backups.steps import BackupSteps, require_backup_support
 from orch_manager.state.backups import settings_of
 from orch_manager.state.owners import owner_by_name
@@ -28,6 +29,7 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
 from orch_model.backups.repositories import repository_of, unlocked
+from orch_model.backups.times import backups_until
 from orch_model.job_runs import utc_minute
 from orch_model.volumes.copies import name_before_restore
 from orch_proto import defaults
@@ -82,7 +84,7 @@ class Restore(Transfer):
                 if name not in listed:
                     await self._check_name(name)  # a node has written the list of the group
                     listed[name] = self._owned(await self._list(settings, name), name)
-            found = {name: each for name in group for each in listed[name] if each.time_unix_ms == backup.time_unix_ms}
+            found = {name: each for name in group for each in listed[name] if _are_saved_together(each, backup)}
             if len(found) < len(group):
                 continue
             if backup is not candidates[-1]:
@@ -96,10 +98,18 @@ class Restore(Transfer):
         """Returns the named volume's backups that the request allows, oldest first. There is at least one."""
         request = self._request
         destination = request.new_name or request.name
+        last = record_of(self._store, repository_of(request.name)).last
         listed = await self._list(settings, request.name)
-        # Times are shown in whole seconds, and such a time must select its backup.
-        in_time = [each for each in listed if each.time_unix_ms // 1000 <= request.at_unix_ms // 1000]
-        wanted = in_time if request.at_unix_ms else listed
+        wanted, warnings = backups_until(listed, request.at_unix_ms, self._leader.registry.clock.unix_ms())
+        await self._warn(*warnings)
+        if (
+            last.id
+            and self._owned([last], destination)
+            and all(each.time_unix_ms < last.time_unix_ms and each.id != last.id for each in listed)
+        ):
+            await self._warn(
+                f"the backup of {request.name} of {utc_minute(last.time_unix_ms)} is missing from the target"
+            )
         candidates = self._owned(wanted, destination)
         if wanted and wanted[-1] not in candidates and not current_call().caller.team:
             why = f"its backup of {utc_minute(wanted[-1].time_unix_ms)} belongs to {describe_owner(wanted[-1].team)}"
@@ -116,7 +126,10 @@ class Restore(Transfer):
 
     async def _list(self, settings: BackupSettings, volume: str) -> list[SavedBackup]:
         steps = BackupSteps(self._store, self._leader.broker, self._leader.node_id)
-        return await steps.list_backups(self._what, settings, repository_of(volume))
+        warnings: list[str] = []
+        backups = await steps.list_backups(self._what, settings, repository_of(volume), warnings)
+        await self._warn(*warnings)
+        return backups
 
     def _owned(self, backups: Sequence[SavedBackup], destination: str) -> list[SavedBackup]:
         """Returns the backups that may fill a volume. Its name may have belonged to another team before."""
@@ -203,7 +216,7 @@ class Restore(Transfer):
                 kept = {each.name: each.keep_as for each in writes if await self._has_data(each.name, plan.target)}
                 await self._switch(replace(plan, kept=tuple(kept.values())), operation_id, writers)
         for write in writes:
-            result = TransferredVolume(name=write.name, size_bytes=write.needed_bytes, kept_as=kept.get(write.name))
+            result = TransferredVolume(name=write.name, size_bytes=write.needed_bytes, kept_as=kept.get(write.name, ""))
             result.backup_time_unix_ms = time_unix_ms
             await self._report(plan, result)
         await self._warn_about_source(plan)
@@ -253,6 +266,11 @@ def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
     owner = owner_by_name(reader, Volume, volume)
     name = name_before_restore(volume, now_ms)
     return name if owner_by_name(reader, Volume, name) == owner else f"{owner or _NO_TEAM}.{name}"
+
+
+def _are_saved_together(one: SavedBackup, other: SavedBackup) -> bool:
+    """Both must say so, because a node can write any group into the repositories of its own volumes."""
+    return (one.time_unix_ms, one.team, set(one.group)) == (other.time_unix_ms, other.team, set(other.group))
 
 
 def _places(reader: StoreReader, volume: str) -> list[str]:
