@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from orch_manager.api.volume_transfers.planning import suitable_targets
 from orch_manager.state.volume_copies import CURRENT, LEFT_BEHIND, LOST, record_created, record_found, record_restored
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume
@@ -121,3 +122,51 @@ async def test_a_scheduled_job_blocks_a_drain_between_its_runs(cluster: Simulate
     await asyncio.sleep(15)
     with pytest.raises(FailedPrecondition, match=r"data of shop_job \(volume data\)"):
         await set_node2(cluster, "DRAIN")
+
+
+@simulated
+async def test_a_stopped_service_keeps_its_data_through_a_drain(cluster: SimulatedCluster) -> None:
+    """The refusal's advice for maintenance works, even if the start comes before the node is back."""
+    api = client(cluster)
+    with pytest.raises(FailedPrecondition, match="orch stack stop shop db;"):
+        await set_node2(cluster, "DRAIN")
+    await api.stacks.stop("shop", "db")
+    (warning,) = await set_node2(cluster, "DRAIN")
+    assert "orch node activate node2" in warning
+    await api.stacks.start("shop", wait=False)
+    await asyncio.sleep(15)
+    assert places(cluster) == [""]
+    assert "orch node activate node2" in tasks(cluster)[0].status.message
+    await set_node2(cluster, "ACTIVE")
+    assert places(cluster) == ["node2"]
+    assert copies(cluster) == {"node2": (CURRENT, ["shop_db.1"])}
+
+
+@simulated
+async def test_a_forced_drain_spares_the_data_of_a_stopped_service(cluster: SimulatedCluster) -> None:
+    """The force is meant for the services that the refusal has named."""
+    await deploy(cluster, database(), database("cache", volume="cache", on="node2"))
+    await client(cluster).stacks.stop("shop", "db")
+    await set_node2(cluster, "DRAIN", force=True)
+    assert (copies(cluster)["node2"][0], copies(cluster, "cache")["node2"][0]) == (CURRENT, LEFT_BEHIND)
+    await set_node2(cluster, "ACTIVE")
+
+
+@simulated
+async def test_an_unproven_candidate_does_not_hide_a_loss(cluster: SimulatedCluster) -> None:
+    """It may run without the data, but the stable revision may not."""
+    await client(cluster).stacks.stop("shop")
+    candidate = database()
+    candidate.task.placement.ignore_volume_location = True
+    candidate.task.container.args.append("new")
+    await cluster.apply(stack(candidate))
+    assert "volume data is lost with node2, and shop_db will wait" in await destroy_node2(cluster)
+    assert copies(cluster)["node2"][0] == LOST
+
+
+@simulated
+async def test_a_new_volume_of_a_later_slot_goes_where_its_replica_may_run(cluster: SimulatedCluster) -> None:
+    """That applies to the restore or import of a volume that has been removed."""
+    await client(cluster).stacks.stop("shop")
+    await cluster.apply(stack(database(), database("shard", 2, volume="s{{.Task.Slot}}", on="node1")))
+    assert suitable_targets(cluster.store, "cannot restore", ["s2"], "") == ["node1"]

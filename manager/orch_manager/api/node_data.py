@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 
 from orch_manager.control_loops.data_safety.copies import is_lost_with_node, users_of_copies
-from orch_manager.control_loops.data_safety.survey import may_run
+from orch_manager.control_loops.data_safety.survey import may_run, needs_its_data
 from orch_manager.state import task_states
 from orch_manager.state.backups import policy_of
+from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import (
     CURRENT,
     LEFT_BEHIND,
@@ -19,9 +21,9 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.job_completions import is_active
-from orch_model.services.modes import is_global, is_standalone
+from orch_model.services.modes import is_global, is_standalone, is_stopped
 from orch_model.volumes.copies import loss_advice
-from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
+from orch_proto.objects_pb2 import Node, Service, Stack, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, NodeSpec
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, VolumeCopyState
 from orch_rpc.errors import FailedPrecondition
@@ -29,6 +31,8 @@ from orch_rpc.errors import FailedPrecondition
 
 def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, force: bool) -> list[str]:
     """Marks the copies that a forced drain leaves behind. When it ends, restores those that nothing has replaced.
+
+    A stopped service does not block a drain. Its data stays current, so its start waits for the node.
 
     Args:
         transaction: the write that changes the node.
@@ -49,28 +53,49 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not force:
         return []
     dependents = _cut_off(transaction, node, for_good=False)
-    if dependents and not force:
+    services = (service for name in sorted(dependents) for service in transaction.find(Service, name=name))
+    unstopped = [service for service in services if not is_stopped(service)]
+    displaced = {name_of(service): dependents[name_of(service)] for service in unstopped}
+    if displaced and not force:
         raise FailedPrecondition(
             f"cannot drain node {_name(node)}",
-            _refusal(dependents),
-            f"to take the data along: orch node drain --move-volumes {_name(node)}; for maintenance, scale these "
-            "services to 0 first; to leave the data behind, repeat with --force",
+            _refusal(displaced),
+            f"to take the data along: orch node drain --move-volumes {_name(node)}; for maintenance, first run "
+            f"{_stop_commands(transaction, unstopped)}; to leave the data behind, repeat with --force",
         )
-    volumes = {volume for names in dependents.values() for volume in names}
+    left = {volume for names in displaced.values() for volume in names}
     # A service that waits for a volume with a backup keeps its other volumes too.
-    saved = {volume for volume in volumes if policy_of(transaction, volume) is not None}
-    waiting = {name: names for name, names in dependents.items() if names & saved}
-    volumes.difference_update(*waiting.values())
+    for names in dependents.values():
+        if any(policy_of(transaction, volume) is not None for volume in names):
+            left -= names
     for copy in transaction.find(VolumeCopy, node_id=node.id):
-        if copy.state == CURRENT and copy.volume in volumes:
+        if copy.state == CURRENT and copy.volume in left:
             _set_state(transaction, copy, LEFT_BEHIND)
-    warnings = _warnings(node, _among(dependents, volumes))
+    warnings = _warnings(node, _among(dependents, left))
+    kept = {volume for names in dependents.values() for volume in names} - left
     warnings += [
         f"{service} waits for its data on {_name(node)}, because a volume with a backup never starts empty: "
         "use orch volume move or orch volume restore"
-        for service in _describe(waiting)
+        for service in _describe(_among(displaced, kept))
+    ]
+    stopped = {name: names for name, names in dependents.items() if name not in displaced}
+    warnings += [
+        f"{service} is stopped, and its data stays; before you start it, run orch node activate {_name(node)}"
+        for service in _describe(_among(stopped, kept))
     ]
     return warnings + sorted(set(_stopped_runs(transaction, node)))
+
+
+def _stop_commands(reader: StoreReader, services: Iterable[Service]) -> str:
+    """Returns the commands that stop services. One outside a stack can only be scaled to 0."""
+    arguments: defaultdict[str, list[str]] = defaultdict(list)
+    for service in services:
+        name = name_of(service)
+        if stack := reader.get(Stack, service.stack_id):
+            arguments[f"orch stack stop {name_of(stack)}"].append(name.removeprefix(f"{name_of(stack)}_"))
+        else:
+            arguments["orch service scale"].append(f"{name}=0")
+    return " and ".join(" ".join([command, *words]) for command, words in arguments.items())
 
 
 def _restore_copies(transaction: Transaction, node: Node) -> None:
@@ -143,7 +168,9 @@ def _cut_off(reader: StoreReader, node: Node, *, for_good: bool) -> dict[str, se
     found: dict[str, set[str]] = {}
     for task in users_of_copies(reader, held, node.id):
         service = reader.get(Service, task.service_id)
-        if service is None or service.pending_delete or is_global(service) or not stays_with_volumes(task.spec):
+        if service is None or service.pending_delete or is_global(service):
+            continue
+        if not stays_with_volumes(task.spec) and not needs_its_data(service):
             continue
         if for_good or (not is_standalone(task) and may_run(reader, service, task.slot)):
             found.setdefault(task.service_name, set()).update(held.intersection(local_volumes(task)))

@@ -5,6 +5,7 @@
 - During a rollout, it keeps those until a task of the candidate has passed. New tasks then get the candidate.
 - With start-first, an old task serves beside the new one until then. If the rollout fails first, the new one stops.
 - It never returns to a slot whose volume a candidate has taken over, which may have converted the files.
+  A migration during a stop can have the same effect (see `stops`).
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ def _canary_order(service: Service, tasks: Sequence[Task]) -> tuple[bool, bool, 
 
 
 def is_lost(slot: Slot, service: Service) -> bool:
-    """Returns whether a candidate has taken over the volumes of a slot."""
+    """Returns whether a candidate has taken over the data of a slot."""
     lost = service.previous.lost_slots
     index = bisect_left(lost, str(slot))
     return index < len(lost) and lost[index] == str(slot)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from orch_manager.releases.completed_work import may_complete
 from orch_manager.releases.dependencies import UNCHECKED, ServiceLookup, is_abandoned, unmet_condition
 from orch_manager.releases.pods import pod_obstacle, waiting_together
-from orch_manager.releases.revision_choice import is_held, shares_slots
+from orch_manager.releases.revision_choice import is_held, is_lost, note_lost, shares_slots
 from orch_manager.releases.service_outcomes import only_needs_time
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
@@ -19,7 +19,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped
 from orch_model.services.pods import partner_of
-from orch_model.services.revisions import is_stable, is_waiting
+from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.verdict import start_trial_of_count
 from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_IN_PROGRESS,
@@ -31,7 +31,12 @@ from orch_proto.objects_pb2 import (
     Service,
     Task,
 )
-from orch_proto.types_pb2 import CANARY_STAGE_STARTING, UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
+from orch_proto.types_pb2 import (
+    CANARY_STAGE_STARTING,
+    DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
+    UPDATE_STATE_PAUSED,
+    UPDATE_STATE_UPDATING,
+)
 
 
 def as_stopped(service: Service, now_ms: int) -> Service:
@@ -100,7 +105,20 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
     else:  # its candidate goes on waiting
         edited.wait.reason = WAIT_REASON_UNCHECKED
         edited.wait.message = UNCHECKED
+        if _would_wake_after_migration(reader, service, find):
+            for slot in range(1, service.spec.mode.replicated.replicas + 1):
+                if not is_lost(slot, edited):
+                    note_lost(slot, edited)
     return edited
+
+
+def _would_wake_after_migration(reader: StoreReader, service: Service, find: ServiceLookup) -> bool:
+    """Returns whether a rollout begins now, after a migration. With `idle_after`, the stable revision would start."""
+    if not has_fallback(service) or not service.previous.spec.idle_after_ms or has_canary(service):
+        return False
+    members = waiting_together(reader, service)
+    conditions = {each.condition for member in members for each in member.spec.depends_on}
+    return DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY in conditions and pod_obstacle(reader, members, find) is None
 
 
 def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find: ServiceLookup) -> bool:

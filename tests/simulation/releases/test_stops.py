@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import pytest
 
@@ -43,8 +43,8 @@ def test_a_start_brings_back_what_ran(shape: Shape, meanwhile: ops.Operation) ->
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize(("migration", "release"), [("completes", 2), ("fails", 1)])
 def test_a_deploy_during_a_stop_is_released_by_the_start(shape: Shape, migration: str, release: int) -> None:
-    """The old version starts only if the migration fails. That of an idle service bridges its updates."""
-    story = play(replace(shape, idle=False), Deploy(), Maintain(Deploy(migration=migration)))
+    """The old version starts only if the migration fails."""
+    story = play(shape, Deploy(), Maintain(Deploy(migration=migration)))
     assert (started(story, "site"), started(story, "migration")) == ({release}, {2})
     assert story.last.result.text.endswith("start: done" if release == 2 else "start: failed"), story.last.result.text
 

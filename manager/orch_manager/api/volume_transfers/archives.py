@@ -76,7 +76,7 @@ class Import(Transfer):
         if not source and not target:
             suitable = await self._read(planning.suitable_targets, self._what, [name], lost)
             if lost:
-                suitable = await self._read(planning.beside_companions, name, lost, suitable)
+                suitable = await self._read(planning.beside_companions, [name], lost, suitable)
             own = self._own_node()
             target = own if own in suitable else suitable[0]
         plan = Plan(self._what, (name,), source or target, target or source, self._request.force, is_import=True)

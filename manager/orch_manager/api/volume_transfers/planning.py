@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.data_safety.copies import users_of_copies
+from orch_manager.control_loops.data_safety.survey import Survey
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
@@ -154,9 +155,15 @@ def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str
     return tuple(group)
 
 
-def beside_companions(reader: StoreReader, volume: str, lost_node_id: str, targets: list[str]) -> list[str]:
-    """Narrows the targets for a lost volume to those where another volume of its users is already, if any."""
-    needed = {name for task in dependents(reader, [volume], lost_node_id) for name in local_volumes(task)}
+def other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> list[str]:
+    """Returns what the users of a node's copies, and their pods, mount besides."""
+    needed = {name for task in dependents(reader, volumes, node_id) for name in local_volumes(task)}
+    return sorted(needed.difference(volumes))
+
+
+def beside_companions(reader: StoreReader, volumes: Sequence[str], source: str, targets: list[str]) -> list[str]:
+    """Narrows the targets for a lost node's volumes to those that already have another volume of their users."""
+    needed = other_volumes(reader, volumes, source)
     holders = {copy.node_id for name in needed for copy in current_copies(reader, name)}
     return [node_id for node_id in targets if node_id in holders] or targets
 
@@ -303,10 +310,13 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
 
 
 def _future_users(reader: StoreReader, volumes: Collection[str]) -> Iterator[Task]:
+    survey = Survey(reader)
     for service in queries.services(reader):
         example = task_states.new_task(service, 1, task_id="", now_ms=0)
         if _mounts_any(example, volumes):
             yield example
+        else:  # the name may contain the number of a later slot
+            yield from (each.task for each in survey.replicas(service, volumes) if _mounts_any(each.task, volumes))
 
 
 def _node_infos(reader: StoreReader, node_ids: Sequence[str]) -> list[NodeInfo]:

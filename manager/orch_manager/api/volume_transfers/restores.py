@@ -21,8 +21,6 @@ from orch_manager.state.volume_copies import (
     CURRENT,
     copies_of,
     copy_on,
-    current_copies,
-    local_volumes,
     lost_copies,
     require_room,
 )
@@ -169,10 +167,7 @@ class Restore(Transfer):
         if self._request.new_name:
             # The constraints of the original's users may keep its data off some workers. A manager has the key anyway.
             suitable.sort(key=lambda node_id: node_id != self._leader.node_id)
-        # The users' other volumes may have been brought back already.
-        others = await self._read(_other_volumes, volumes, source)
-        attracting = {copy.node_id for name in others for copy in current_copies(self._store, name)}
-        return [each for each in suitable if each in attracting] or suitable
+        return await self._read(planning.beside_companions, volumes, source, suitable)
 
     # ---- the steps -----------------------------------------------------------------------------------
 
@@ -256,7 +251,7 @@ class Restore(Transfer):
             return
         if source is not None:
             await self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
-        others = await self._read(_other_volumes, plan.volumes, plan.target)
+        others = await self._read(planning.other_volumes, plan.volumes, plan.target)
         if awaited := ", ".join(name for name in others if _places(self._store, name) == [plan.source]):
             await self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to go on")
 
@@ -277,9 +272,3 @@ def _places(reader: StoreReader, volume: str) -> list[str]:
     """Returns the nodes that have a volume's data or, if it is lost, one that had it."""
     current = [copy for copy in copies_of(reader, volume) if copy.state == CURRENT]
     return [copy.node_id for copy in current or lost_copies(reader, volume)[:1]]
-
-
-def _other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> list[str]:
-    """Returns what the users of a node's copies, and their pods, mount besides."""
-    needed = {name for task in planning.dependents(reader, volumes, node_id) for name in local_volumes(task)}
-    return sorted(needed.difference(volumes))

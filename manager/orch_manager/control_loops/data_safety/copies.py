@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from orch_manager.control_loops.data_safety.survey import Survey, follows_data, may_run, serving_revisions
+from orch_manager.control_loops.data_safety.survey import Survey, may_run, needs_its_data, serving_revisions
 from orch_manager.state import queries, task_states
 from orch_manager.state.backups import policy_of
 from orch_manager.state.volume_copies import CURRENT, copies_of, copy_on, local_volumes, volume_sources
@@ -95,10 +95,13 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
                 needing -= _served_services(reader, other)
         return bool(needing)
     owner_ids = {task.service_id for task in _owners(reader, copy)}
+    owners = filter(None, (reader.get(Service, key) for key in owner_ids))
+    if any(map(needs_its_data, owners)):
+        return True  # the usual case, which needs no scan of all services
     services = (each for each in queries.services(reader) if not each.pending_delete)
     users = [each for each in services if each.id in owner_ids or copy.volume in volume_sources(each.spec.task)]
     if users:
-        return any(map(follows_data, users))
+        return any(map(needs_its_data, users))
     was_global = {slot for entry in copy.replicas for slot in entry.slots} == {0}
     return not was_global
 
@@ -108,6 +111,6 @@ def _served_services(reader: StoreReader, copy: VolumeCopy) -> set[str]:
     found = set()
     for task in _owners(reader, copy):
         service = reader.get(Service, task.service_id)
-        if service and follows_data(service) and (task.slot == 1 or may_run(reader, service, task.slot)):
+        if service and needs_its_data(service) and (task.slot == 1 or may_run(reader, service, task.slot)):
             found.add(service.id)
     return found

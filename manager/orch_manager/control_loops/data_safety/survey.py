@@ -56,6 +56,11 @@ def serving_revisions(service: Service) -> list[Service]:
     return [service, without_candidate(service)] if len(serving_specs(service)) > 1 else [service]
 
 
+def needs_its_data(service: Service) -> bool:
+    """Returns whether any revision that can get tasks `follows_data`. A candidate that does not may still fail."""
+    return any(map(follows_data, serving_revisions(service)))
+
+
 def may_run(reader: StoreReader, service: Service, slot: int) -> bool:
     """Returns whether a slot has a task, or can get one without a change to its service's spec."""
     runs_once = (is_job(service) and not is_scheduled(service)) or service.has_completed or is_standalone(service)

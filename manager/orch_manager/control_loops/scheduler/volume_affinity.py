@@ -43,6 +43,7 @@ from orch_model.services.modes import is_standalone
 from orch_model.volumes.copies import export_command, loss_advice
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Refusal, Task, VolumeCopy
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
 #: Filters that a replica fails because of another replica on the node.
 _ONE_PER_NODE: Final = tuple(check for name, check in FILTERS if name in ("host-port", "max-replicas"))
@@ -331,6 +332,8 @@ class Affinities:
             if saved:
                 leave = f"to go on from its last backup: orch volume restore {saved[0]}"
             state = f"{reason}; to move the data: {move}" if task_states.node_is_up(info.node) else "down"
+            if info.node.spec.availability == NODE_AVAILABILITY_DRAIN:
+                state += f"; after maintenance: orch node activate {node}"
             return f"{waiting}, which is {state}; {leave}"
         if is_stopping:
             return f"{waiting}: the previous task is still stopping"
