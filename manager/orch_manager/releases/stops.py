@@ -19,16 +19,19 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped
 from orch_model.services.pods import partner_of
+from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.verdict import start_trial_of_count
 from orch_proto.objects_pb2 import (
     RELEASE_OUTCOME_IN_PROGRESS,
     RELEASE_OUTCOME_MONITORED,
+    RELEASE_OUTCOME_SUCCEEDED,
     WAIT_REASON_CONDITION,
     WAIT_REASON_START,
     WAIT_REASON_STOPPED_SERVICE,
     WAIT_REASON_UNCHECKED,
     Service,
+    Stack,
     Task,
 )
 from orch_proto.types_pb2 import (
@@ -100,7 +103,10 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
             edited.wait.service = unmet.service
             edited.wait.message = unmet.message
             return edited
-    if is_stable(service):
+    if service.is_retiring and _is_release_on_its_way(reader, service, find):
+        edited.wait.service = ""
+        edited.wait.message = "waits for the release that removes it"
+    elif is_stable(service):
         edited.ClearField("wait")
     else:  # its candidate goes on waiting
         edited.wait.reason = WAIT_REASON_UNCHECKED
@@ -110,6 +116,21 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
                 if not is_lost(slot, edited):
                     note_lost(slot, edited)
     return edited
+
+
+def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLookup) -> bool:
+    """Returns whether the release that removes a service only needs time, so that the service need not start."""
+    stack = reader.get(Stack, pruned.stack_id)
+    if stack is None or stack.current.outcome not in (RELEASE_OUTCOME_IN_PROGRESS, RELEASE_OUTCOME_MONITORED):
+        return False
+    for other in filter(is_in_release, reader.find(Service, stack_id=stack.id)):
+        if other.trial.cause or is_stopped(other):
+            return False
+        has_worked = other.outcome in (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
+        follows_others = is_scheduled(other) or partner_of(other.spec.task)
+        if not has_worked and not follows_others and not _is_on_its_way(reader, other, pruned, find):
+            return False
+    return True
 
 
 def _would_wake_after_migration(reader: StoreReader, service: Service, find: ServiceLookup) -> bool:

@@ -49,6 +49,14 @@ def test_a_deploy_during_a_stop_is_released_by_the_start(shape: Shape, migration
     assert story.last.result.text.endswith("start: done" if release == 2 else "start: failed"), story.last.result.text
 
 
+@pytest.mark.parametrize("pod", [False, True])
+@pytest.mark.parametrize("program", ["good", "crashes"])
+def test_a_pruned_service_starts_only_if_the_release_fails(program: str, *, pod: bool) -> None:
+    """It has the old version, which must not meet the new migration."""
+    story = play(Shape(migration="job", route=True, pod=pod), Deploy(), Maintain(Deploy(program, rename=True)))
+    assert started(story, "site") == ({2} if program == "good" else {1, 2})
+
+
 def test_a_revision_that_never_ran_is_not_stable() -> None:
     story = play(Shape(failure_action="rollback"), Deploy(), Maintain(Deploy("crashes")))
     assert [each.release for each in story.now.of("site")] == [1, 1]
