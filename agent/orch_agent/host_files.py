@@ -1,9 +1,9 @@
-"""The files of the host that a confined process needs to reach a server."""
+"""The files of the host that a confined process needs to run a program or to reach a server."""
 
 from typing import Final
 
 #: Programs such as ssh, and the libraries that they load. /usr/local is left out, because it may hold a node's state.
-_PROGRAMS: Final = (
+PROGRAM_FILES: Final = (
     "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/share", "/bin", "/sbin", "/lib", "/lib64", "/etc/alternatives",
     "/etc/ld.so.cache", "/etc/passwd", "/etc/group", "/dev/null", "/dev/urandom",
 )  # fmt: skip
@@ -16,4 +16,4 @@ _TLS: Final = (
     "/etc/pki/tls/certs", "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/ca-certificates",
     "/etc/crypto-policies", "/var/lib/ca-certificates",
 )  # fmt: skip
-NETWORK_CLIENT_FILES: Final = (*_PROGRAMS, *_NAME_RESOLUTION, *_TLS)
+NETWORK_CLIENT_FILES: Final = (*PROGRAM_FILES, *_NAME_RESOLUTION, *_TLS)

@@ -22,22 +22,15 @@ ARCHIVES = Path("/var/cache/orch-tests/official-images")
 #: For each of the two targets.
 ROUNDS = int(os.environ.get("ORCH_TEST_BACKUP_ROUNDS", "10"))
 LIMIT_S = 300
-DOCKERFILE = """
-FROM packages/debian
-COPY --from=packages/postgresql-15 /usr/ /usr/
-COPY --from=packages/mariadb-python /usr/ /usr/
-COPY database_writers.py /
-ENV PATH=/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin
-RUN install -d -o nobody /data /wal
-USER nobody
-STOPSIGNAL SIGKILL
-CMD ["python3", "/database_writers.py"]
-"""
 STACK = """
 services:
   db:
     image: databases:1
-    volumes: ["data:/data", "wal:/wal"]
+    command: [python3, /usr/database_writers.py]
+    environment: {PATH: "/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin"}
+    user: nobody
+    stop_signal: SIGKILL
+    volumes: ["data:/data", "wal:/wal", "%s:/usr:ro"]
     tmpfs: [/tmp]
 volumes:
   data: {x-orch: {backup: "@yearly"}}
@@ -45,23 +38,32 @@ volumes:
 """
 
 
-@pytest.fixture(params=[s3_target, sftp_target], ids=["s3", "sftp"])
-def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Playground]:
-    """A node with a backup target, on which the databases run."""
+@pytest.fixture(scope="module")
+def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A root with the databases. Its image.tar lacks /usr, which would take longer to back up than the data."""
     if not (ARCHIVES / "mariadb-python.tar").exists():
         pytest.skip("the databases are missing: `tests/long.sh volumes` fetches them")
+    root = tmp_path_factory.mktemp("debian")
+    for name in ("debian", "postgresql-15", "mariadb-python"):
+        subprocess.run(["tar", "-xf", ARCHIVES / f"{name}.tar"], cwd=root, check=True)
+    shutil.copy(database_writers.__file__, root / "usr")
+    script = "install -d -o nobody data wal; tar -cf image.tar bin lib* etc/passwd etc/group data wal tmp"
+    subprocess.run(["sh", "-ec", script], cwd=root, check=True)
+    yield root
+    shutil.rmtree(root)
+
+
+@pytest.fixture(params=[s3_target, sftp_target], ids=["s3", "sftp"])
+def shop(request: pytest.FixtureRequest, tmp_path: Path, debian: Path) -> Iterator[Playground]:
+    """A node with a backup target, on which the databases run."""
     playground = Playground(f"sound-{os.getpid()}", unique_subnet(7), tmp_path)
     with (
         running_playground(playground),
         request.param(tmp_path / "target", str(playground.layout.gateway)) as target,
     ):
-        for name in ("debian", "postgresql-15", "mariadb-python"):
-            playground.orch("image", "import", str(ARCHIVES / f"{name}.tar"), f"packages/{name}", limit_s=LIMIT_S)
-        context = Path(playground.file(DOCKERFILE, "Dockerfile")).parent
-        shutil.copy(database_writers.__file__, context)
-        playground.orch("image", "build", "--tag=databases:1", str(context), limit_s=LIMIT_S)
+        playground.orch("image", "import", str(debian / "image.tar"), "databases:1")
         playground.orch("backup", "target", *target.arguments, limit_s=LIMIT_S)
-        playground.deploy("shop", STACK, limit_s=LIMIT_S)
+        playground.deploy("shop", STACK % (debian / "usr"), limit_s=LIMIT_S)
         yield playground
 
 
@@ -122,7 +124,9 @@ def test_backups_under_load_are_sound(shop: Playground) -> None:
         shop.orch("volume", "restore", "shop_data", limit_s=LIMIT_S)
         assert not (_root(shop) / "data/later").exists()
         assert _faults(shop, acknowledged) == {}, f"backup {number + 1}"
+        print("sound:", acknowledged)
     acknowledged = _acknowledged(shop)
     _replace_by_live_copy(shop)
     faults = _faults(shop, acknowledged)
+    print("live copy:", faults)
     assert len(faults) > len(DATABASES) / 2, faults

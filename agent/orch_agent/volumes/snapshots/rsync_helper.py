@@ -21,6 +21,7 @@ from typing import Annotated, Final
 import msgspec
 
 from orch_agent.charging import limit_memory
+from orch_agent.host_files import PROGRAM_FILES
 from orch_agent.volumes.archive_helper import Proceed
 from orch_agent.volumes.snapshots.changes import Baseline, TreeSize, apparent_bytes, memory_devices
 from orch_agent.volumes.store import VolumeError
@@ -31,8 +32,7 @@ from orch_runtime.capabilities import capability_mask
 from orch_support.helper_protocol import AgentChannel, HelperError, Message, serve
 
 _Size = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-PROGRAM_PATH: Final = "/usr/local/bin:/usr/bin:/bin"
-_PROGRAMS: Final = ("/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache")
+PROGRAM_PATH: Final = "/usr/bin:/bin"
 _CAPABILITIES: Final = ["CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP", "CAP_MKNOD"]
 #: rsync's other processes exit once its first is gone. orchd's systemd unit allows no PID namespace.
 _DYING_WITH_PARENT: Final = ("setpriv", "--pdeathsig=KILL")
@@ -85,7 +85,7 @@ class Sizes(Message, frozen=True):
 def _confine(group: tuple[Directories, ...]) -> None:
     attributes = {Path(each.source): mounts.MOUNT_ATTR_RDONLY for each in group}
     attributes |= {Path(each.copy): 0 for each in group}
-    private_root.enter(writable=attributes, readable=[Path(path) for path in _PROGRAMS], hidden=())
+    private_root.enter(writable=attributes, readable=[Path(path) for path in PROGRAM_FILES], hidden=())
     for path, added in attributes.items():
         tree = os.open(path, os.O_PATH | os.O_CLOEXEC)
         mounts.set_mount_attributes(tree, added | mounts.MOUNT_ATTR_NOSYMFOLLOW, recursive=True, name=str(path))
