@@ -58,11 +58,9 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
         files = set(target.rglob("*"))
 
         first = playground.orch(*restore, stdin=key, node=3, ok=False)
-        print(first.stdout, first.stderr)
         assert first.status == 1
         for gap in ("volume shop_data:", "orch volume rm shop_cache", "/usr/share", "labels.disk", "container tool"):
             assert gap in first.stdout
-        print(playground.orch("status", node=3, ok=False).stdout)
         playground.orch("node", "update", "--label-add", "disk=fast", "node-3", node=3)
         second = playground.orch(*restore, stdin=key, node=3).stdout
         assert re.findall(r"Restored (\S+) as of", second) == ["shop_data", "shop_wal"]
@@ -73,7 +71,6 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
         playground.power_off(3)
 
         kept = playground.orch(*restore, "--keep-nodes", stdin=key, node=4)
-        print(kept.stdout, kept.stderr)
         assert re.findall(r"Restored (\S+) as of", kept.stdout) == ["shop_data", "shop_wal"]
         assert "node-2" in playground.orch("status", node=4, ok=False).stdout
         (join,) = re.findall(r"orch (cluster join .*)", playground.orch("cluster", "token", "worker", node=4).stdout)

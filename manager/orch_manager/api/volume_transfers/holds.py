@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from orch_manager.api.volume_transfers.planning import Plan, check_replaceable, check_users, users
+from orch_manager.api.volume_transfers.planning import Plan, check_replaceable, check_users, rejected_users, users
 from orch_manager.clock import IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.state import job_starts, task_states, volume_copies
@@ -109,6 +109,8 @@ class Holds:
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
             live = list(filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target)))
+            if plan.is_import:
+                live += rejected_users(transaction, plan.volumes, plan.source, transaction.now_unix_ms)
             new_ids = {task.id: self._ids.new() for task in live}
             replaced[:] = [(task, self._replace(transaction, task, plan, new_ids)) for task in live]
 

@@ -78,6 +78,12 @@ def users(reader: StoreReader, volumes: Collection[str], *node_ids: str) -> list
     return [task for task in tasks if is_on_node(task) and _mounts_any(task, volumes)]
 
 
+def rejected_users(reader: StoreReader, volumes: Collection[str], node_id: str, now_ms: int) -> list[Task]:
+    """Returns the users that a node has rejected, as it does for missing data, and that wait for their next attempt."""
+    rejected = (task for task in reader.find(Task, node_id=node_id) if task.status.state == task_states.REJECTED)
+    return [task for task in rejected if task_states.is_delayed(task, now_ms) and _mounts_any(task, volumes)]
+
+
 def names(tasks: Sequence[Task]) -> str:
     """Lists the first few tasks for a message."""
     found = sorted({task.service_name if is_standalone(task) else slot_name(task) for task in tasks})
