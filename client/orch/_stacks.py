@@ -393,7 +393,7 @@ class Stacks(Objects[Stack]):
 
         Raises:
             NotFound: there is no such stack or service.
-            NotConvergedError: the wait has failed, for example because a node is down.
+            NotConvergedError: the wait has failed or timed out.
         """
         return await self._hold(HoldStackRequest(name=name, services=services, stop=True), wait=wait)
 
