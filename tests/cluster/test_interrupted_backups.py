@@ -118,7 +118,6 @@ def test_an_interrupted_backup_does_no_harm(cluster: Playground, step: str, vict
             output, _ = client.communicate(timeout=120)
         finally:
             client.kill()
-    print(output)
     assert "Traceback" not in output
     wait_for(lambda: not program.is_alive(), "the program to end", 60)
     wait_for(lambda: not cluster.orch("volume", "ls", "--node", "node-2", ok=False).status, "the worker", 90)
