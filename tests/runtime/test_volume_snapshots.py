@@ -17,11 +17,11 @@ from typing import cast
 
 import pytest
 
+from orch_agent.backups.snapshots.freezing import Pause, TaskFreezer
+from orch_agent.backups.snapshots.interface import VolumeSnapshot
+from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.volumes.reading import fingerprint
-from orch_agent.volumes.snapshots.freezing import Pause, TaskFreezer
-from orch_agent.volumes.snapshots.interface import VolumeSnapshot
-from orch_agent.volumes.snapshots.rsync import RsyncSnapshotter
-from orch_agent.volumes.store import VolumeError, VolumeNotFound, VolumeStore
+from orch_agent.volumes.store import StagedData, VolumeError, VolumeNotFound, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace
 from orch_proto.node_pb2 import ImageTransfer
 from runtime.runtime_node import wait_for
@@ -174,7 +174,11 @@ def test_missing_or_replaced_volume_fails(disk: Path) -> None:
     store.ensure("data")
     staged = store.stage("data")
     with pytest.raises(VolumeError, match="replaced"):
-        _take(store, ["data"], change=lambda: store.commit("data", staged, labels={}, replace=True, users=lambda _: ()))
+        _take(
+            store,
+            ["data"],
+            change=lambda: store.commit([StagedData("data", staged, labels={}, replace=True)], users=lambda _: ()),
+        )
 
 
 def test_interrupted_snapshot_leaves_nothing(disk: Path) -> None:

@@ -13,6 +13,7 @@ from typing import IO
 from orch_agent.backups.markers import MARKER_STEPS, serve_marker
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.restic import memory_file
+from orch_agent.backups.snapshots.interface import Snapshotter
 from orch_agent.backups.state import append_to_state
 from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
@@ -20,7 +21,6 @@ from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs import messages as jobs
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
-from orch_agent.volumes.snapshots.interface import Snapshotter
 from orch_agent.volumes.unpacking import require_space
 from orch_images.store import ImageStore
 from orch_model.backups.repositories import STATE, volume_of

@@ -16,6 +16,8 @@ import grpc
 from orch_agent.assignments import AssignedObjects
 from orch_agent.backups.restoring import restore_volume
 from orch_agent.backups.service import BackupCalls
+from orch_agent.backups.snapshots.freezing import TaskFreezer
+from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.containers.file_calls import FileCalls
 from orch_agent.containers.service import ContainerCalls
 from orch_agent.daemon.options import DaemonOptions
@@ -74,8 +76,6 @@ from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.storage import TaskStorage
 from orch_agent.volumes.mount_points import MountPoints
-from orch_agent.volumes.snapshots.freezing import TaskFreezer
-from orch_agent.volumes.snapshots.rsync import RsyncSnapshotter
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.transfers import VolumeTransfers
 from orch_agent.worker.disk_limits import enforce_disk_limits

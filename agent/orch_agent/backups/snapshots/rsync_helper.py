@@ -20,10 +20,10 @@ from typing import Annotated, Final
 
 import msgspec
 
+from orch_agent.backups.snapshots.changes import Baseline, TreeSize, apparent_bytes, memory_devices
 from orch_agent.charging import limit_memory
 from orch_agent.host_files import PROGRAM_FILES
 from orch_agent.volumes.archive_helper import Proceed
-from orch_agent.volumes.snapshots.changes import Baseline, TreeSize, apparent_bytes, memory_devices
 from orch_agent.volumes.store import VolumeError
 from orch_agent.volumes.unpacking import NoSpace, require_space
 from orch_kernel import KernelError, mounts, private_root, process

@@ -10,14 +10,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from orch_agent.backups.snapshots import rsync_helper
+from orch_agent.backups.snapshots.freezing import TaskFreezer
+from orch_agent.backups.snapshots.interface import ProgressSink, VolumeSnapshot
+from orch_agent.backups.snapshots.rsync_helper import Copied, CopyProgress, CopyVolumes, Directories, Sizes
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.helper_process import HelperProcess, start_helper
 from orch_agent.volumes.archive_helper import Proceed
-from orch_agent.volumes.snapshots import rsync_helper
-from orch_agent.volumes.snapshots.freezing import TaskFreezer
-from orch_agent.volumes.snapshots.interface import ProgressSink, VolumeSnapshot
-from orch_agent.volumes.snapshots.rsync_helper import Copied, CopyProgress, CopyVolumes, Directories, Sizes
 from orch_agent.volumes.store import VolumeError, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace
 from orch_proto import defaults
