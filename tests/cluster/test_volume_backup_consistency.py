@@ -130,3 +130,20 @@ def test_backups_under_load_are_sound(shop: Playground) -> None:
     faults = _faults(shop, acknowledged)
     print("live copy:", faults)
     assert len(faults) > len(DATABASES) / 2, faults
+
+
+@pytest.mark.parametrize("shop", [sftp_target], indirect=True)
+def test_beyond_max_pause(shop: Playground, debian: Path) -> None:
+    """The backup fails, the same task goes on writing, and the advice to stop the stack works."""
+    _acknowledged(shop)
+    root = _root(shop)
+    shop.deploy("shop", STACK.replace('"@yearly"', '{cron: "@yearly", max_pause: 20ms}') % (debian / "usr"))
+    failed = shop.orch("backup", "run", "shop_data", ok=False, limit_s=LIMIT_S)
+    assert failed.status
+    assert "max_pause (0.02s)" in failed.stderr
+    assert "orch stack stop" in failed.stderr
+    _acknowledged(shop)
+    assert _root(shop) == root
+    shop.orch("stack", "stop", "shop")
+    shop.orch("backup", "run", "shop_data", limit_s=LIMIT_S)
+    assert not list(shop.node.state_dir.glob("volumes/.staging-*"))
