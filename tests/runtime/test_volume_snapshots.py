@@ -71,7 +71,7 @@ def _take(
 
 def _wait_until_old(path: Path) -> None:
     """A file that has just changed is copied again in any case."""
-    wait_for(lambda: time.time() - path.stat().st_ctime > 2.1, "the file to age")
+    wait_for(lambda: time.time() > path.stat().st_ctime + 2.1, "the file to age")
 
 
 @pytest.fixture
