@@ -32,10 +32,11 @@ function RouteRows({ route, service, isOwnView, traffic }) {
   if (route.expires) expiry = left > 0 ? `, expires in ${duration(left)}` : ", expired";
   const address = html`<a href="https://${route.name}" target="_blank" rel="noreferrer">${route.name}</a>`;
   const owner = !isOwnView && html`<a href=${link("services", service.name)}>${shortName(service)}</a>, `;
+  const whyNoTasks = service.startCommand ? " (stopped)" : " (idle)";
   const versions = traffic?.versions.length > 1 ? traffic.versions : [];
   return html`<tr class=${level}>
       <th scope="row"><${Dot} look=${level} />${route.name.startsWith("*") ? route.name : address}</th>
-      <td>${owner}${route.target}${service.idleReplicas > 0 && traffic && (service.startCommand ? " (stopped)" : " (idle)")}</td>
+      <td>${owner}${route.target}${service.idleReplicas > 0 && traffic && whyNoTasks}</td>
       <${Requests} counts=${traffic} />
       <td class="note">${route.issuer}${expiry}</td>
     </tr>
