@@ -13,7 +13,7 @@ from orch._images.transfer import OnProgress, report_progress
 from orch_model.backups.repositories import STATE, repository_of
 from orch_proto import backups_pb2 as backups
 from orch_proto.backups_pb2 import BackupRecord, BackupTarget, BackupTargetResponse, SavedBackup
-from orch_rpc.errors import from_call_error, rpc_errors
+from orch_rpc.errors import rpc_errors
 
 #: For calls that contact the target. The leader ends each step by itself, and knows better what went wrong.
 _TARGET_TIMEOUT_S: Final = 600.0
@@ -45,14 +45,14 @@ class Backups:
         with rpc_errors("set the backup target"):
             return await self._connection.control.SetBackupTarget(request, timeout=_TARGET_TIMEOUT_S)
 
-    async def remove_target(self) -> BackupTargetResponse:
+    async def remove_target(self) -> None:
         """Makes the cluster forget the target and the recovery key. The backups stay at the target.
 
         Raises:
             FailedPrecondition: a volume still asks for backups.
         """
         with rpc_errors("remove the backup target"):
-            return await self._connection.control.SetBackupTarget(backups.SetBackupTargetRequest())
+            await self._connection.control.SetBackupTarget(backups.SetBackupTargetRequest())
 
     async def records(self) -> builtins.list[BackupRecord]:
         """Returns the last backup, the next one and any failure of each repository, without contacting the target."""
@@ -107,8 +107,6 @@ class Backups:
         saved = []
         async with aclosing(outputs):
             async for output in outputs:
-                if output.HasField("error"):
-                    raise from_call_error(output.error.code, output.error.message)
                 if output.HasField("saved"):
                     saved.append(output.saved)
                     if on_saved:

@@ -158,6 +158,8 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         missing = expected - set(known)
         # These series appear only after a repair or a fault.
         missing -= {"orch_agent_reconcile_drift_total", "orch_object_faulted"}
+        # These need a backup target. simulation/test_backups.py reads them.
+        missing -= {"orch_backup_failed", "orch_backup_overdue", "orch_backup_damaged"}
         of_routes = ("orch_route_", "orch_certificate_failing", "orch_certificate_start_")  # these need a route
         missing = {name for name in missing if not name.startswith(of_routes)}
         if not any(name.startswith("orch_datastore_") for name in known):  # the embedded engine

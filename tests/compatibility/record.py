@@ -30,6 +30,8 @@ from orch_manager.store.schema import KINDS
 from orch_manager.store.snapshot import read_snapshot
 from orch_playground.layout import NodeLayout
 from orch_playground.power import processes_of_part
+from orch_proto.control_pb2 import SetLoginRequest
+from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.version import VERSION
 from orch_rpc.backups import read_backup
 from orch_support.clock import now_unix_ms
@@ -51,10 +53,12 @@ def populate(cluster: Playground, out: Path) -> str:
     (context / "Dockerfile").write_text("FROM scratch\nCOPY index.html /site/\nLABEL purpose=fixture\n")
     run("image", "build", "--tag", "notes:1", str(context))
     run("team", "set", "shop", "--tasks=20", "--domain=shop.localhost", "--allow=bind-ro:/bin/busybox", "--force")
+    run("backup", "target", str(cluster.folder / "target"))
     deploy = ("deploy", "--name", "shop", str(shutil.copy(DIRECTORY / "stack.yml", out)))
     run(*deploy, env={"RELEASE": "1"})
     run("cluster", "user", "add", "--team", "shop", "-o", str(out / "ci.orch-context"), "ci")
     run("notify", "add", "http://127.0.0.1:9/hook")
+    asyncio.run(store_login(cluster.node))
     run("cluster", "lock")
     key = run("cluster", "lock", "--rotate", "--quiet").stdout.strip()
     wait_for(lambda: "data_keys.rotated" in cluster.node.log_file.read_text(), "the snapshot of a key rotation")
@@ -69,11 +73,19 @@ def populate(cluster: Playground, out: Path) -> str:
     note = ("--name", "note", "--node", "node-2", "--volume", "/scratch", *_BUSYBOX)
     run("run", "--rm", *_BUSYBOX, "notes:1", "true")
     run("run", *note, "notes:1", "sh", "-c", "echo kept >/note")
+    run("backup", "run")
     run("volume", "export", "shop_data", "-o", str(out / "volume.tar"))
     cluster.playground("kill", "node-2", "--signal", "TERM", "--part", "orchd")  # saves the history of usage
     wait_for(lambda: not processes_of_part(cluster.nodes[1], "orchd"), "orchd to stop")
     cluster.recover()
     return key
+
+
+async def store_login(node: NodeLayout) -> None:
+    """`orch login` would need a registry."""
+    login = RegistryLogin(registry="127.0.0.1:9", username="ci", password=PASSWORD)
+    async with orch.connect_control(f"unix://{node.manager_socket}") as control:
+        await control.SetLogin(SetLoginRequest(login=login))
 
 
 def change_managers(cluster: Playground) -> None:

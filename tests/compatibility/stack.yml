@@ -46,7 +46,7 @@ services:
 networks:
   back: {internal: true}
 volumes:
-  data: {labels: {keep: "yes"}}
+  data: {labels: {keep: "yes"}, x-orch: {backup: "@yearly"}}
 secrets:
   password: {environment: PASSWORD}
 configs:

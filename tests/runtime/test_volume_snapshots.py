@@ -24,6 +24,7 @@ from orch_agent.volumes.reading import fingerprint
 from orch_agent.volumes.store import StagedData, VolumeError, VolumeNotFound, VolumeStore
 from orch_agent.volumes.unpacking import NoSpace
 from orch_proto.node_pb2 import ImageTransfer
+from orch_support.waiting import run_unless
 from runtime.runtime_node import wait_for
 
 pytestmark = [pytest.mark.promise, pytest.mark.skipif(os.geteuid() != 0, reason="the helper needs root")]
@@ -44,10 +45,6 @@ class ScriptedFreezer:
         return Pause(time.monotonic(), 1)
 
 
-async def _ignore(_transfer: ImageTransfer) -> None:
-    pass
-
-
 def _take(
     store: VolumeStore,
     volumes: list[str],
@@ -60,7 +57,7 @@ def _take(
     snapshotter = RsyncSnapshotter(store, cast("TaskFreezer", ScriptedFreezer(change)))
 
     async def take() -> None:
-        async with snapshotter.take(volumes, max_pause_ms=max_pause_ms, on_progress=_ignore) as snapshot:
+        async with snapshotter.take(volumes, max_pause_ms=max_pause_ms, progress=ImageTransfer()) as snapshot:
             check(snapshot)
             for name in volumes:
                 copied = fingerprint(str(snapshot.directories[name]), lambda _size: None)
@@ -186,17 +183,14 @@ def test_interrupted_snapshot_leaves_nothing(disk: Path) -> None:
     store = VolumeStore(disk)
     with Path(store.ensure("data").path, "endless").open("wb") as file:
         file.truncate(1 << 38)
-
-    async def leave(transfer: ImageTransfer) -> None:
-        if transfer.done_bytes:
-            raise EOFError
+    progress = ImageTransfer()
 
     async def take() -> None:
         snapshotter = RsyncSnapshotter(store, cast("TaskFreezer", None))
-        async with snapshotter.take(["data"], max_pause_ms=0, on_progress=leave):
-            pass
+        async with snapshotter.take(["data"], max_pause_ms=0, progress=progress):
+            pytest.fail("the copy has ended")
 
-    with pytest.raises(EOFError):
-        asyncio.run(take())
+    asyncio.run(run_unless(take(), asyncio.to_thread(wait_for, lambda: progress.done_bytes, "the copy to begin")))
+    assert progress.done_bytes
     assert not list(disk.glob(".staging-*"))
     assert subprocess.run(["pgrep", "-f", str(disk)], check=False).returncode == 1

@@ -8,9 +8,11 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from orch_manager.backups import operations
+from orch_manager.observability.metrics import ObjectCollector
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import task_states
 from orch_manager.state.backups import settings_of
+from orch_manager.state.census import Census
 from orch_manager.state.volume_copies import record_restored
 from orch_proto import defaults
 from orch_proto.backups_pb2 import (
@@ -28,6 +30,7 @@ from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from simulation.backup_rig import DATA, Nodes, Rig, with_target
 from simulation.node_rig import DOWN_S
+from simulation.notification_rig import GOOD, Outside
 from simulation.team_rig import call_as
 from simulation.volume_rig import database
 
@@ -107,6 +110,31 @@ async def test_a_failure_is_shown_and_retried_and_forgets_nothing(rig: Rig) -> N
     rig.faults = {}
     await asyncio.sleep(120)
     assert not await rig.troubled()
+
+
+@with_target
+async def test_a_missed_backup_reaches_the_metrics_and_notifications(rig: Rig) -> None:
+    """It is one message although it also becomes overdue, and its end is another."""
+    cluster = rig.cluster
+
+    def gauges() -> list[float]:
+        families = ObjectCollector(cluster.store, Census(cluster.store), cluster.manager.registry.clock).collect()
+        samples = (sample for family in families for sample in family.samples)
+        values = {sample.name: sample.value for sample in samples if sample.labels == {"repository": DATA}}
+        return [values[f"orch_backup_{name}"] for name in ("failed", "overdue", "damaged")]
+
+    outside = Outside(cluster)
+    await outside.add(GOOD)
+    await rig.protect(cron="* * * * *")
+    rig.faults = {SAVE: "RESOURCE_EXHAUSTED"}
+    await asyncio.sleep(180)
+    assert gauges() == [1, 1, 0]
+    (message,) = outside.received[GOOD]
+    assert "shop_data has a failed backup" in message.title
+    rig.faults = {}
+    await asyncio.sleep(180)
+    assert gauges() == [0, 0, 0]
+    assert outside.types() == ["warning", "success"]
 
 
 @with_target

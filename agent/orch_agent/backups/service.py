@@ -55,7 +55,7 @@ class BackupCalls:
     Args:
         snapshotter: takes snapshots of the node's volumes.
         images: the node's image store.
-        workers: write and load the archives of images.
+        workers: write the archives of images.
         scratch: the directory for those archives.
     """
 
@@ -105,12 +105,10 @@ class BackupCalls:
         return []
 
     async def _save_volumes(self, step: _Step) -> list[SavedBackup]:
-        async def follow(transfer: ImageTransfer) -> None:
-            step.progress.CopyFrom(transfer)
-
         volumes = [volume_of(repository.name) for repository in step.repositories]
         saved = []
-        async with self._snapshotter.take(volumes, max_pause_ms=step.call.max_pause_ms, on_progress=follow) as snapshot:
+        max_pause_ms = step.call.max_pause_ms
+        async with self._snapshotter.take(volumes, max_pause_ms=max_pause_ms, progress=step.progress) as snapshot:
             for volume, repository in zip(volumes, step.repositories, strict=True):
                 description = step.begin_saving(snapshot.sizes[volume], volume)
                 description.time_unix_ms += int((snapshot.taken_at_monotonic_s - step.started_s) * 1000)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any, Protocol
 
 import grpc
 
+from orch_agent.backups.restic import memory_file
 from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.daemon.manager_state import StateBackup
 from orch_agent.daemon.options import DaemonOptions
@@ -19,7 +19,6 @@ from orch_agent.daemon.target_restore import CANNOT_RESTORE, TargetReader
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
 from orch_agent.local_control.scope import is_event_visible
-from orch_kernel.descriptors import memfd_create
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
@@ -173,7 +172,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
 @contextmanager
 def _secret_file(content: bytes = b"") -> Iterator[Path]:
     """Yields a path by which a child can read a file in memory. Keys must not reach the disk."""
-    with os.fdopen(memfd_create("backup"), "wb") as file:
+    with memory_file() as file:
         file.write(content)
         file.flush()
         yield Path("/proc/self").resolve() / "fd" / str(file.fileno())

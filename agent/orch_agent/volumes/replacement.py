@@ -6,14 +6,14 @@ whoever finds it after a crash finishes the work. The caller holds the lock of t
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from orch_images import files
+from orch_support import loggers
 from orch_support.state_files import remove_file, sync_directory, write_file
 
-_JOURNAL: Final = ".replacing"
+log = loggers.get("volumes")
 
 
 class Replacement(msgspec.Struct, frozen=True):
@@ -21,7 +21,7 @@ class Replacement(msgspec.Struct, frozen=True):
 
     volume: str
     staging: str
-    #: That of the directory with the new data. It tells whether the directories have been swapped.
+    #: The inode of the directory with the new data. It tells whether the directories have been swapped.
     inode: int
     #: The next name of the old directory. If it is empty, the old directory stays at `staging`.
     keep_as: str
@@ -32,23 +32,32 @@ class Replacer:
 
     def __init__(self, root: Path, mark_kept: Callable[[Path], None]) -> None:
         self._root = root
+        self._journal = root / ".replacing"
         self._mark_kept = mark_kept
 
     def replace(self, replacements: Sequence[Replacement]) -> None:
-        """Replaces all of the volumes or none."""
+        """Replaces all of the volumes, or raises OSError and replaces none."""
         self.finish()
-        write_file(self._root / _JOURNAL, msgspec.json.encode(replacements))
-        self.finish()
+        write_file(self._journal, msgspec.json.encode(replacements))
+        self._swap_all(replacements)
+        try:
+            self._keep_old(replacements)
+        except OSError as error:  # the new data is in place, and the next `finish` does the rest
+            log.warning("volume.replacement_unfinished", error=error)
 
     def finish(self) -> None:
         """Completes what the journal describes. Until this succeeds, a staging directory may have data to keep."""
-        journal = self._root / _JOURNAL
-        if not journal.exists():
+        if not self._journal.exists():
             return
         try:
-            replacements = msgspec.json.decode(journal.read_bytes(), type=list[Replacement])
+            replacements = msgspec.json.decode(self._journal.read_bytes(), type=list[Replacement])
         except msgspec.DecodeError as error:
-            raise OSError(f"{journal} is damaged; save the .staging directories beside it, and remove it") from error
+            advice = "save the .staging directories beside it, and remove it"
+            raise OSError(f"{self._journal} is damaged; {advice}") from error
+        self._swap_all(replacements)
+        self._keep_old(replacements)
+
+    def _swap_all(self, replacements: Sequence[Replacement]) -> None:
         try:
             for each in replacements:
                 if not self._is_swapped(each):
@@ -57,15 +66,17 @@ class Replacer:
             # The users are about to start again, so it would be too late to finish this afterwards.
             for each in filter(self._is_swapped, replacements):
                 self._swap(each)
-            remove_file(journal)
+            remove_file(self._journal)
             raise
+
+    def _keep_old(self, replacements: Sequence[Replacement]) -> None:
         for each in replacements:
             old = self._root / each.staging
             if each.keep_as and old.exists():
                 self._mark_kept(old)
                 old.rename(self._root / each.keep_as)
         sync_directory(self._root)
-        remove_file(journal)
+        remove_file(self._journal)
 
     def _is_swapped(self, replacement: Replacement) -> bool:
         staging = self._root / replacement.staging

@@ -168,7 +168,7 @@ class VolumeStore:
         if not (self._directory(name) / _DATA).is_dir() and not (self._root / _REMOVED / name).exists():
             raise VolumeError(
                 f"the data of volume {name} is missing from the disk of {node}",
-                f"bring it back, restore it with orch volume import, or start with an empty volume after: {forget}",
+                f"put it back, use orch volume restore or import, or start with an empty volume after: {forget}",
             )
         if generation is not None and generation < self.superseded_below(name):
             raise VolumeError(

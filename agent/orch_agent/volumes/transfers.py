@@ -145,11 +145,13 @@ class VolumeTransfers:
         self._writes[staged] = write
         try:
             await asyncio.to_thread(require_space, staged, call.needed_bytes)
-            await client.send(calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty)))
+            ready = calls.RelayOutput(volume=calls.VolumeReport(is_empty=is_empty))
             if call.HasField("backup"):
+                await client.send(ready)
                 await self._restore(call, staged, client, inputs)
             else:
                 async with _start(Unpack, staged, exact=call.exact) as helper, _tasks() as group:
+                    await client.send(ready)  # only now, because a move then stops the volume's users
                     group.create_task(_feed(inputs, helper.input), name="volume-unpack")
                     await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))
             if not write.is_committed:

@@ -43,8 +43,7 @@ async def _run_target(arguments: argparse.Namespace) -> int:
             note("The cluster has no backup target. To set one: orch backup target URL")
             return EXIT_OK if arguments.rm else EXIT_ERROR
         if arguments.rm:
-            for warning in (await cluster.backups.remove_target()).warnings:
-                warn(warning)
+            await cluster.backups.remove_target()
             print(f"Removed the target. Its backups stay at {target.url}, and need their recovery key.")
         else:
             print(target.recovery_key if arguments.show_key else target.url)

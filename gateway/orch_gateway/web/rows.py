@@ -234,7 +234,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "desired": desired,
         "isStopped": is_stopped_container,
         "startCommand": start_command(service) if is_stopped(service) else "",
-        "idleReplicas": spec.mode.replicated.replicas if is_dormant(service) else 0,
+        "dormantReplicas": spec.mode.replicated.replicas if is_dormant(service) else 0,
         "running": counts.running - counts.stopping,
         "upToDate": counts.up_to_date,
         "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,

@@ -314,7 +314,7 @@ BACKUP_FUTURE_MS: Final = _group.add(
     "time by which a restored backup may be ahead", 3_600_000, "ms", "limit", "a wrong clock has dated a later one"
 )
 BACKUPS_AT_ONCE: Final = _group.add(
-    "nodes that save volumes at once", 4, "count", "limit", "they share the way to the target"
+    "nodes that save volumes at once", 4, "count", "limit", "they share the target's bandwidth"
 )
 BACKUP_COMMANDS: Final = _group.add(
     "backup commands in progress", 16, "count", "limit", "they go on without their clients"

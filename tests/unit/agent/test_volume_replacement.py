@@ -51,13 +51,16 @@ def test_an_interrupted_commit_is_finished_or_undone(tmp_path: Path, failure: ty
 
         return call
 
+    reported = BEFORE
     with pytest.MonkeyPatch.context() as patch, suppress(failure):
         patch.setattr(files, "exchange", failing(files.exchange))
         patch.setattr(Path, "rename", failing(Path.rename))
         store.commit(group, users=lambda _: [])
+        reported = AFTER
     if failure is OSError:
         for each in group:
             store.discard(each.path)
+        assert contents(store) == reported
     store = VolumeStore(tmp_path)
     assert contents(store) == (BEFORE if failure is OSError and step < 3 else AFTER)
     assert all(store.is_kept(name) == name.endswith("-kept") for name in store.names())

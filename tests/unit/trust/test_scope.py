@@ -51,6 +51,8 @@ def test_a_deployer_can_manage_the_teams_stacks(scope: TeamScope) -> None:
         ("CallNodes", control.CallNodesRequest(call={"volume_create": IN_BLOG})),
         ("CallNodes", control.CallNodesRequest(call={"volume_remove": {"name": "shop_data"}})),
         ("TransferVolume", control.TransferVolumeRequest(start={"name": "blog_data"})),
+        ("TransferVolume", control.TransferVolumeRequest(start={"name": "blog_data", "new_name": "shop_copy"})),
+        ("TransferVolume", control.TransferVolumeRequest(start={"name": "shop_data", "new_name": "blog_copy"})),
         ("HoldStack", control.HoldStackRequest(name="blog", stop=True)),
         ("RemoveStack", control.RemoveStackRequest(name="blog")),
         ("ScaleServices", control.ScaleServicesRequest(scales=[control.ServiceScale(service="blog_web")])),

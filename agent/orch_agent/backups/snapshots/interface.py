@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
 from orch_proto.node_pb2 import ImageTransfer
-
-ProgressSink = Callable[[ImageTransfer], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +30,14 @@ class Snapshotter(Protocol):
     """Takes snapshots of this node's volumes."""
 
     def take(
-        self, volumes: Sequence[str], *, max_pause_ms: int, on_progress: ProgressSink
+        self, volumes: Sequence[str], *, max_pause_ms: int, progress: ImageTransfer
     ) -> AbstractAsyncContextManager[VolumeSnapshot]:
         """Yields a snapshot, which lasts until the block ends. The tasks are running again before it begins.
 
         Args:
             volumes: the names of the volumes.
             max_pause_ms: the longest time for which their users may be frozen. 0 is the default.
-            on_progress: called at short intervals until the snapshot is complete.
+            progress: kept up to date until the snapshot is complete.
 
         Raises:
             VolumeNotFound: a volume does not exist.

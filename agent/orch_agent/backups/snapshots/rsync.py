@@ -12,7 +12,7 @@ from typing import Final
 
 from orch_agent.backups.snapshots import rsync_helper
 from orch_agent.backups.snapshots.freezing import TaskFreezer
-from orch_agent.backups.snapshots.interface import ProgressSink, VolumeSnapshot
+from orch_agent.backups.snapshots.interface import VolumeSnapshot
 from orch_agent.backups.snapshots.rsync_helper import Copied, CopyProgress, CopyVolumes, Directories, Sizes
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
@@ -29,8 +29,8 @@ _EXIT_TIMEOUT_S: Final = 60.0
 class _Progress:
     """How far the copy has come. Later passes repeat a part of the first, and do not move it backwards."""
 
-    def __init__(self, volume: str) -> None:
-        self._latest = CopyProgress(volume, 0, 0)
+    def __init__(self, shown: ImageTransfer) -> None:
+        self._shown = shown
         self._done_bytes: dict[str, int] = {}
 
     async def follow(self, helper: HelperProcess) -> None:
@@ -41,15 +41,9 @@ class _Progress:
                 return
             if message.done_bytes >= self._done_bytes.get(message.volume, 0):
                 self._done_bytes[message.volume] = message.done_bytes
-                self._latest = message
-
-    def transfer(self) -> ImageTransfer:
-        return ImageTransfer(
-            phase=ImageTransfer.PHASE_COPYING,
-            volume=self._latest.volume,
-            done_bytes=self._latest.done_bytes,
-            total_bytes=self._latest.total_bytes,
-        )
+                self._shown.volume = message.volume
+                self._shown.done_bytes = message.done_bytes
+                self._shown.total_bytes = message.total_bytes
 
 
 class RsyncSnapshotter:
@@ -61,24 +55,15 @@ class RsyncSnapshotter:
 
     @asynccontextmanager
     async def take(
-        self, volumes: Sequence[str], *, max_pause_ms: int, on_progress: ProgressSink
+        self, volumes: Sequence[str], *, max_pause_ms: int, progress: ImageTransfer
     ) -> AsyncIterator[VolumeSnapshot]:
         """See `Snapshotter.take`."""
         if shutil.which("rsync", path=rsync_helper.PROGRAM_PATH) is None:
             raise VolumeError("rsync is not installed on the node", "install it there: apt-get install rsync")
+        progress.phase = ImageTransfer.PHASE_COPYING
+        limit_ms = max_pause_ms or defaults.BACKUP_MAX_PAUSE_MS
         async with AsyncExitStack() as cleanup:
-            progress = _Progress(volumes[0])
-            limit_ms = max_pause_ms or defaults.BACKUP_MAX_PAUSE_MS
-            # The copy has a task of its own, so that a slow reader of the progress cannot lengthen the pause.
-            copying = asyncio.create_task(self._stage(volumes, limit_ms, progress, cleanup), name="volume-snapshot")
-            try:
-                while not copying.done():
-                    await on_progress(progress.transfer())
-                    await asyncio.wait({copying}, timeout=defaults.TRANSFER_PROGRESS_MS / 1000)
-            finally:
-                copying.cancel()
-                await asyncio.gather(copying, return_exceptions=True)
-            yield copying.result()
+            yield await self._stage(volumes, limit_ms, _Progress(progress), cleanup)
 
     async def _stage(
         self, volumes: Sequence[str], max_pause_ms: int, progress: _Progress, cleanup: AsyncExitStack

@@ -123,8 +123,8 @@ function useAct({ title, onDone, onClose }) {
 
 function Question({ onClose, onDone, ...request }) {
   const { action, name } = request;
-  const { idleReplicas, desired = 1 } = named(services, name) ?? {};
-  const [replicas, setReplicas] = useState(idleReplicas || desired);
+  const { dormantReplicas, desired = 1 } = named(services, name) ?? {};
+  const [replicas, setReplicas] = useState(dormantReplicas || desired);
   const [keepSecrets, setKeepSecrets] = useState(false);
   const [round, setRound] = useState(0);
   const [accepted, setAccepted] = useState("[]");

@@ -36,7 +36,7 @@ function RouteRows({ route, service, isOwnView, traffic }) {
   const versions = traffic?.versions.length > 1 ? traffic.versions : [];
   return html`<tr class=${level}>
       <th scope="row"><${Dot} look=${level} />${route.name.startsWith("*") ? route.name : address}</th>
-      <td>${owner}${route.target}${service.idleReplicas > 0 && traffic && whyNoTasks}</td>
+      <td>${owner}${route.target}${service.dormantReplicas > 0 && traffic && whyNoTasks}</td>
       <${Requests} counts=${traffic} />
       <td class="note">${route.issuer}${expiry}</td>
     </tr>

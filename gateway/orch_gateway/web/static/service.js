@@ -28,7 +28,7 @@ export function serviceNote(service) {
   if (service.retiring) return "retiring: it runs until the release has succeeded";
   if (service.isStopped) return currentTasks(service).length ? "stopping" : "stopped";
   if (service.startCommand) return `stopped until ${service.startCommand}`;
-  if (service.idleReplicas) return "idle until the next request";
+  if (service.dormantReplicas) return "idle until the next request";
   if (service.waitsFor) return service.waitsFor;
   if (service.schedule) return service.schedule;
   if (isUpdating(service)) {

@@ -24,15 +24,16 @@ const inOrder = (a, b) => (a.state === "-") - (b.state === "-") || byName({ name
 function adviceFor({ name, node, state, damage, type, backup }) {
   const remove = `orch volume rm --node ${node} ${name}`;
   const save = `orch volume export --from ${node} ${name} ${name}-${node}.tar`;
-  const restore = backup ? `orch volume restore ${name}` : `orch volume import --node ${node} ${name} FILE`;
+  const where = state === "lost" ? "" : `--node ${node} `;
+  const restore = backup ? `orch volume restore ${name}` : `orch volume import ${where}${name} FILE`;
   const advice = {
     superseded: ["Its data has moved to another node. To free its space:", remove],
     diverged: ["It was replaced, but may have newer data. To save that:", save],
     "left-behind": ["Its users went on without it. To save its data:", save],
     missing: ["It has vanished from the disk. To restore a backup:", restore],
-    lost: ["Its node was removed, and its users wait. To restore its backup:", `orch volume restore ${name}`],
+    lost: ["Its node was removed, and its users wait. To restore a backup:", restore],
     unreachable: ["Its data is out of reach until the node is back. To see why:", `orch explain ${node}`],
-    held: ["A move or an import is using it, and its users wait."],
+    held: ["A move, an import or a restore is using it, and its users wait."],
   };
   return advice[state] ?? [damage || (type && `It mounts a file system of the type ${type}.`)];
 }
