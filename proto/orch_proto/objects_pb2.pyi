@@ -2525,6 +2525,7 @@ class VolumeHold(_message.Message):
     TARGET_NODE_ID_FIELD_NUMBER: _builtins.int
     IS_NEW_FIELD_NUMBER: _builtins.int
     IS_IMPORT_FIELD_NUMBER: _builtins.int
+    BACKUP_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
     target_node_id: _builtins.str
     """The node that gets the new data. Empty for an import to this copy's node."""
@@ -2532,6 +2533,8 @@ class VolumeHold(_message.Message):
     """The record was created only for this hold, and is dropped if the import fails."""
     is_import: _builtins.bool
     """The new data comes from an archive."""
+    backup_time_unix_ms: _builtins.int
+    """Only for a restore, which is an import too: the time of its backup."""
     def __init__(
         self,
         *,
@@ -2539,10 +2542,11 @@ class VolumeHold(_message.Message):
         target_node_id: _builtins.str = ...,
         is_new: _builtins.bool = ...,
         is_import: _builtins.bool = ...,
+        backup_time_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_import", b"is_import", "is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_time_unix_ms", b"backup_time_unix_ms", "is_import", b"is_import", "is_new", b"is_new", "operation_id", b"operation_id", "target_node_id", b"target_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

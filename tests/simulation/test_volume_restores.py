@@ -14,12 +14,14 @@ from orch_manager.backups.steps import BackupSteps
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volume_copies import CURRENT, DIVERGED
 from orch_model.backups.repositories import repository_of
+from orch_model.events import describe_event
 from orch_proto.backups_pb2 import BackupSettings, SavedBackup
-from orch_proto.control_pb2 import RemoveRequest, VolumeTransfer
-from orch_proto.node_pb2 import TransferredVolume
+from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EventsRequest, RemoveRequest, VolumeTransfer
+from orch_proto.node_pb2 import RelayOutput, TransferredVolume
 from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
 from orch_rpc.errors import AlreadyExists, NotFound
+from simulation.agents import Behaviour
 from simulation.backup_rig import Nodes
 from simulation.cluster import SimulatedCluster
 from simulation.node_rig import DOWN_S
@@ -28,12 +30,17 @@ from simulation.volume_rig import copies, database, deploy, places, simulated, t
 PAIR = ("data", "wal")
 
 
-async def transfer(cluster: SimulatedCluster, request: VolumeTransfer, *unreachable: str) -> list[TransferredVolume]:
+async def outputs_of(cluster: SimulatedCluster, request: VolumeTransfer, *unreachable: str) -> list[RelayOutput]:
     api = cluster.manager.control._transfers
     streams = Nodes(api.registry, api.broker)
     streams.unreachable = unreachable
     outputs = [output async for output in streams.run(api.transfer(streams, request).run(None))]
     await asyncio.sleep(5)
+    return outputs
+
+
+async def transfer(cluster: SimulatedCluster, request: VolumeTransfer, *unreachable: str) -> list[TransferredVolume]:
+    outputs = await outputs_of(cluster, request, *unreachable)
     return [output.transferred for output in outputs if output.HasField("transferred")]
 
 
@@ -145,3 +152,26 @@ async def test_a_backup_from_the_future_is_restored_only_on_request(cluster: Sim
     backups = [saved(), saved(time_ms=2**42)]
     assert (await restore(cluster, backups))[0].backup_time_unix_ms == 1500
     assert (await restore(cluster, backups, at_unix_ms=2**42))[0].backup_time_unix_ms == 2**42
+
+
+@simulated
+async def test_a_move_has_succeeded_even_if_its_users_do_not_start(cluster: SimulatedCluster) -> None:
+    """An error would suggest that the data is still on the old node."""
+    cluster.agents[1].behaviour = Behaviour(fail_starting=1)
+    request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node1")
+    *_, last = await outputs_of(cluster, request)
+    assert "shop_db.1 has not started on node1" in last.warning
+    assert copies(cluster)["node1"] == (CURRENT, ["shop_db.1"])
+
+
+@simulated
+async def test_a_restore_is_an_event_with_the_time_of_its_data(cluster: SimulatedCluster) -> None:
+    """That holds in place, and after the loss of the node."""
+    await restore(cluster, [saved()])
+    await lose_node2(cluster, is_removed=True)
+    await restore(cluster, [saved()], target="node1")
+    events = cluster.manager.control._events.events(EventsRequest(min_level=EVENT_LEVEL_CHANGE))
+    assert [describe_event(event) async for event in events if event.action in ("restored", "imported")] == [
+        "restored: on node2, as of 1970-01-01 00:00 UTC",
+        "restored: on node1, as of 1970-01-01 00:00 UTC",
+    ]

@@ -17,7 +17,7 @@ from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
-from orch_model.job_runs import describe_run, outcome_word
+from orch_model.job_runs import describe_run, outcome_word, utc_minute
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services import effects, rebalance_moves
 from orch_model.services.autoscale import was_autoscaled
@@ -204,7 +204,9 @@ class EventDeriver:
             yield from self._copy_facts(old if isinstance(old, VolumeCopy) else VolumeCopy(), new)
             return
         if isinstance(old, VolumeCopy):
-            if old.state == LOST:
+            if old.state == LOST and old.HasField("hold"):
+                yield self._transfer_fact(old)
+            elif old.state == LOST:
                 yield _Fact(CHANGE, "no longer awaited", f"its lost copy on {old.node_name} was replaced or given up")
             return
         fault = getattr(new, "fault", "")
@@ -230,16 +232,21 @@ class EventDeriver:
         # A transfer that fails ends its hold without changing the copy.
         has_switched = new.generation > old.generation or (new.state != old.state and new.state in REPLACED)
         if old.HasField("hold") and not new.HasField("hold") and has_switched:
-            target = self._node_name(old.hold.target_node_id or new.node_id)
-            if old.hold.is_import:
-                yield _Fact(CHANGE, "imported", f"to {target}")
-            else:
-                yield _Fact(CHANGE, "moved", f"from {node} to {target}")
+            yield self._transfer_fact(old)
         if new.state == LOST != old.state:
             yield _Fact(FAILURE, "lost", f"its node {new.node_name} was removed")
         if must_keep(new.state) and new.state != old.state:
             action = "diverged" if new.state == DIVERGED else "left behind"
             yield _Fact(WARNING, action, f"its copy on {node} may have data that no other has")
+
+    def _transfer_fact(self, held: VolumeCopy) -> _Fact:
+        hold = held.hold
+        target = self._node_name(hold.target_node_id or held.node_id)
+        if hold.backup_time_unix_ms:
+            return _Fact(CHANGE, "restored", f"on {target}, as of {utc_minute(hold.backup_time_unix_ms)}")
+        if hold.is_import:
+            return _Fact(CHANGE, "imported", f"to {target}")
+        return _Fact(CHANGE, "moved", f"from {self._node_name(held.node_id)} to {target}")
 
     def _stack_facts(self, old: Stack, new: Stack) -> Iterator[_Fact]:
         version = new.current

@@ -17,6 +17,7 @@ from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_model.backups.policies import SLOT
 from orch_proto.objects_pb2 import Stack
 from orch_support.text import natural_key
 
@@ -170,7 +171,8 @@ async def _remove(cluster: orch.Client, name: str, waiter: Waiter) -> int:
     updates = cluster.stacks.follow_removal(removal, timeout_s=waiter.timeout_s)
     status = await waiter.wait(cluster, updates, f"the removal of the stack {name}", f"orch stack ps {name}", name)
     if removal.kept_volumes:
-        note(f"volumes and their data were kept: {', '.join(removal.kept_volumes)}")
+        names = ", ".join(removal.kept_volumes).replace(SLOT, "*")
+        note(f"volumes and their data were kept: {names}")
     return status
 
 

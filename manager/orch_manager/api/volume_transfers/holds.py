@@ -106,6 +106,7 @@ class Holds:
                     raise FailedPrecondition(plan.what, "its data is now on another node", "repeat the command")
                 hold = VolumeHold(operation_id=operation_id, is_new=copy is None or copy.hold.is_new)
                 hold.is_import = plan.is_import
+                hold.backup_time_unix_ms = plan.backup_time_unix_ms
                 hold.target_node_id = plan.target if plan.target != plan.source else ""
                 volume_copies.hold(transaction, volume, plan.source, hold)
             live = list(filter(task_states.should_run, users(transaction, plan.volumes, plan.source, plan.target)))

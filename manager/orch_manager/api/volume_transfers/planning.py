@@ -53,6 +53,8 @@ class Plan:
     target: str
     force: bool
     is_import: bool = False
+    #: Only for a restore: the time of its backup.
+    backup_time_unix_ms: int = 0
     #: The new volumes in which the target keeps the data that a restore replaces.
     kept: tuple[str, ...] = ()
     #: The volumes of a restored group that the source does not have. Their records there only carry the hold.

@@ -58,8 +58,12 @@ class Restore(Transfer):
         volumes = await self._volumes_beside(list(backups), source)
         targets = [target] if target else await self._targets(volumes, source)
         force = not request.new_name
-        plans = [Plan(self._what, volumes, source or each, each, force, is_import=True) for each in targets]
-        await self._restore(plans, self._write_calls(settings, volumes, backups), backups[volumes[0]].time_unix_ms)
+        time_ms = backups[volumes[0]].time_unix_ms
+        plans = [
+            Plan(self._what, volumes, source or each, each, force, is_import=True, backup_time_unix_ms=time_ms)
+            for each in targets
+        ]
+        await self._restore(plans, self._write_calls(settings, volumes, backups))
 
     async def _check_new_name(self) -> None:
         name = self._request.new_name
@@ -190,7 +194,7 @@ class Restore(Transfer):
             writes.append(write)
         return writes
 
-    async def _restore(self, plans: Sequence[Plan], writes: Sequence[VolumeWriteCall], time_unix_ms: int) -> None:
+    async def _restore(self, plans: Sequence[Plan], writes: Sequence[VolumeWriteCall]) -> None:
         with self._holds.operation() as operation_id:
             async with AsyncExitStack() as stack:
                 opening = partial(self._open_writers, writes=writes, group_id=operation_id)
@@ -201,7 +205,8 @@ class Restore(Transfer):
                 elif absent == plan.volumes and not await self._read(planning.users, absent, plan.target):
                     await self._holds.take(plan, operation_id)  # a task must not start with an empty volume meanwhile
                 node = self._name(plan.target)
-                self._streams.say(f"Restoring {', '.join(plan.volumes)} as of {utc_minute(time_unix_ms)} on {node}")
+                moment = utc_minute(plan.backup_time_unix_ms)
+                self._streams.say(f"Restoring {', '.join(plan.volumes)} as of {moment} on {node}")
                 for writer in writers:
                     staged = await writer.step(end_of_data=True)
                     await self._warn(*staged.warnings)
@@ -212,13 +217,10 @@ class Restore(Transfer):
                 await self._switch(replace(plan, kept=tuple(kept.values())), operation_id, writers)
         for write in writes:
             result = TransferredVolume(name=write.name, size_bytes=write.needed_bytes, kept_as=kept.get(write.name, ""))
-            result.backup_time_unix_ms = time_unix_ms
+            result.backup_time_unix_ms = plan.backup_time_unix_ms
             await self._report(plan, result)
         await self._warn_about_source(plan)
-        try:
-            await self._wait_for_users(plan, replaced)
-        except FailedPrecondition as error:  # the user must still learn where the earlier data is
-            await self._warn(f"{error.why}; {error.advice}")
+        await self._wait_for_users(plan, replaced)
 
     async def _open_writers(
         self, stack: AsyncExitStack, plan: Plan, *, writes: Sequence[VolumeWriteCall], group_id: str

@@ -258,6 +258,7 @@ class Transfer(ABC):
         await self._streams.send(RelayOutput(transferred=result))
 
     async def _wait_for_users(self, plan: Plan, replaced: Sequence[tuple[Task, str]]) -> None:
+        """Warns of the users that do not start. An error would suggest that the data is still where it was."""
         target = self._name(plan.target)
         awaited = [(task, new) for task, new in replaced if task.status.state == task_states.RUNNING]
         if awaited:
@@ -270,16 +271,15 @@ class Transfer(ABC):
                 await asyncio.sleep(_POLL_S)
                 task = _replacement(self._store, stopped, task.id)
             if task and _has_not_started(task):
-                problem = f"{planning.names([task])} has not started: {task.status.error or task.status.message}"
-                if not task.slot:  # the task of a global service, whose copy was replaced
-                    await self._warn(problem)
-                    continue
-                service = self._store.get(Service, task.service_id)
-                if service and is_waiting(service) and task.status.unschedulable:  # the node suits only its candidate
-                    await self._warn(f"{task.service_name} has not started yet: its release {service.wait.message}")
-                    continue
-                what = f"volume {', '.join(plan.volumes)} is now on {target}, but its users are not running"
-                raise FailedPrecondition(what, problem, f"see orch ps {task.service_name}")
+                await self._warn(_start_problem(self._store, task, target))
+
+
+def _start_problem(reader: StoreReader, task: Task, node: str) -> str:
+    service = reader.get(Service, task.service_id)
+    if service and is_waiting(service) and task.status.unschedulable:  # the node suits only its candidate
+        return f"{task.service_name} has not started yet: its release {service.wait.message}"
+    why = task.status.error or task.status.message
+    return f"{planning.names([task])} has not started on {node}: {why}; see orch ps {task.service_name}"
 
 
 def _replacement(reader: StoreReader, stopped: Task, task_id: str) -> Task | None:
