@@ -48,7 +48,7 @@ def test_an_update_is_watched_and_a_broken_one_rolled_back(sign_in: SignIn, clea
             return len(pids) >= slot_count
 
         wait_for(release, "a task of version 2")
-    expect(tab.text(re.compile(r"Version 2, .* succeeded"))).to_be_visible()
+    expect(tab.text(re.compile(r"Version 2, [^.]* ago: succeeded"))).to_be_visible()
 
     clean.deploy("shop", STACK % 3, "--detach")
     expect(tab.role("group", "Last output").first).to_contain_text("loading settings\nno key called TOKEN")
@@ -92,7 +92,7 @@ def test_a_file_is_written_edited_and_deployed(sign_in: SignIn, clean: Playgroun
     tab.role("button", "Show the plan").click()
     expect(tab.role("dialog").get_by_role("table", name="Changes")).to_contain_text("COLOUR")
     tab.confirm("Deploy")
-    expect(tab.text(re.compile(r"Version 2, .* succeeded"))).to_be_visible()
+    expect(tab.text(re.compile(r"Version 2, [^.]* ago: succeeded"))).to_be_visible()
     assert clean.orch("exec", "shop_web", "sh", "-c", "echo $COLOUR").stdout == "teal\n"
 
     tab.role("link", "History").click()
