@@ -273,6 +273,7 @@ networks:
 """
 
 
+@pytest.mark.promise
 def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
     """One stack can combine internal, fixed-address, IPv6-only, node-local, host and no networking."""
     three.orch("network", "create", "--driver", "bridge", "near")

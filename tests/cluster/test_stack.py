@@ -132,6 +132,7 @@ def test_large_logs_are_complete(clean: Playground) -> None:
         assert (result.stderr, len(result.stdout.split())) == ("", 12_000)
 
 
+@pytest.mark.promise
 def test_following_logs_includes_new_tasks(clean: Playground) -> None:
     """`orch logs -f SERVICE` picks up new tasks, repeats no line, and exits when the service is removed."""
     clean.deploy("on", sleeper(script=f"echo begun; {QUICK_STOP}"))
@@ -330,6 +331,7 @@ def test_a_second_playground_of_the_same_name_is_refused(playground: Playground)
     assert playground.process("orchd") == before
 
 
+@pytest.mark.promise
 def test_limits_change_in_place(clean: Playground) -> None:
     """New limits apply to running tasks. A task above its new memory limit is replaced, with the reason."""
     text = """
@@ -361,6 +363,7 @@ services:
     clean.orch("stack", "rm", "lim")
 
 
+@pytest.mark.promise
 def test_each_replica_can_have_a_name_and_a_volume_of_its_own(clean: Playground) -> None:
     """The node expands templates in host names, variables and volume names, and the host name resolves."""
     clean.deploy(

@@ -26,6 +26,7 @@ def _on_node(playground: Playground, *command: str) -> str:
     return playground.run_on(1, *command, ok=False).stdout
 
 
+@pytest.mark.promise
 def test_limits_hold_and_nothing_is_left(clean: Playground) -> None:
     """Writes beyond storage_opt.size and to /etc/hosts fail. The layer and the secrets go when the task ends."""
     secret = os.urandom(12).hex()

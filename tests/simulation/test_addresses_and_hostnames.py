@@ -12,6 +12,7 @@ from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
 
+@pytest.mark.promise
 def test_a_full_network_grows() -> None:
     """A full /24 gets another subnet although the next block is taken, and running tasks keep their addresses."""
 

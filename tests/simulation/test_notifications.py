@@ -39,6 +39,7 @@ def test_a_power_cut_and_the_return_are_two_messages(*, changes_leader: bool) ->
     run(scenario())
 
 
+@pytest.mark.promise
 def test_a_destination_that_is_down_delays_no_other_and_gets_its_messages_from_the_next_leader() -> None:
     async def scenario() -> None:
         async with outside_of_cluster() as outside:

@@ -54,6 +54,7 @@ def shop(nodes: int, secret: bytes = b"1") -> StackSpec:
     return spec
 
 
+@pytest.mark.promise
 def test_a_single_change_costs_the_same_in_a_larger_cluster() -> None:
     """This holds with a quota, a replaced secret, an unplaced task, a waiting service and a volume on every node."""
     changes: dict[str, Change] = {

@@ -13,6 +13,7 @@ from orch_cli.command_table import GROUPS
 TOOL = Path(__file__).resolve().parents[3] / "tools" / "man_page.py"
 
 
+@pytest.mark.promise
 @pytest.mark.skipif(shutil.which("groff") is None, reason="groff (Debian: groff-base) is missing")
 def test_the_page_renders_every_command() -> None:
     """The page renders without a warning, and has every command with its options and shortcuts."""

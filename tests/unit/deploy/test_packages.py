@@ -38,6 +38,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.promise
 def test_the_archive_holds_the_running_code() -> None:
     """It has the installer, the lock file, the code and the web page, and no bytecode."""
     files = contents(installer_archive())

@@ -56,6 +56,7 @@ def run_groups(directory: Path, tests: str, script: str) -> tuple[int, list[str]
     return result.returncode, [line for line in summary if not line.startswith(" ")]
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("distribution", ["loadfile", "worksteal"])
 def test_a_hang_fails_only_its_own_test(tmp_path: Path, distribution: str) -> None:
     """Its shared fixtures are torn down, and the other tests run in a new process."""
@@ -64,6 +65,7 @@ def test_a_hang_fails_only_its_own_test(tmp_path: Path, distribution: str) -> No
     assert (tmp_path / "torn-down").exists()
 
 
+@pytest.mark.promise
 def test_a_hang_that_survives_its_interruption_ends_too(tmp_path: Path) -> None:
     """An event loop can swallow the exception with which pytest-timeout interrupts a test."""
     result = run_groups(tmp_path, HANGING.format(caught="BaseException"), "test_group one $1 -n 1 -o timeout_grace=1")

@@ -180,6 +180,7 @@ print("loaded", flush=True)
 """
 
 
+@pytest.mark.promise
 def test_killed_load_leaves_no_partial_layer(tmp_path: Path) -> None:
     """After SIGKILL at any point, the store has only complete images and no leftovers, and loading works."""
     layers = [tar(*(entry(f"d{n}/f{k}", os.urandom(500)) for k in range(300))) for n in range(3)]

@@ -36,6 +36,7 @@ def with_environment(replicas: int, size_bytes: int) -> StackSpec:
     return spec
 
 
+@pytest.mark.promise
 def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
     """After a reboot a node reports all its tasks at once, and gets their replacements."""
 
@@ -52,6 +53,7 @@ def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
+@pytest.mark.promise
 def test_large_stacks_deploy_and_oversized_ones_change_nothing(tmp_path: Path) -> None:
     """Plan and deploy both name the limit. Configs beyond one log entry are stored and listed."""
 

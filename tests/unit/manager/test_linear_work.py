@@ -99,6 +99,7 @@ def plan_of_pods(count: int) -> None:
     assert [plan.placed for plan in DryRun(state, [], ["vpn", "app"], 0).plans()] == [count, count]
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     "work", [two_ranges, many_services, many_addresses, dynamic_ports, host_ports, one_slot_at_a_time, plan_of_pods]
 )

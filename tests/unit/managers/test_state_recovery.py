@@ -26,6 +26,7 @@ from unit.managers.operations import make_backup, restore, unlock_key
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 
+@pytest.mark.promise
 def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
     """A backup from any manager restores the state, CA and IDs, and other managers can join afterwards."""
 

@@ -76,6 +76,7 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: 
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
     """A leader transfers leadership before it stops, so no write fails."""
 
@@ -93,6 +94,7 @@ def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
     """With two of three managers down, stale reads succeed and other calls report that there is no leader."""
 
@@ -115,6 +117,7 @@ def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_demoted_manager_leaves_and_exits(tmp_path: Path) -> None:
     """A demoted leader transfers leadership, then exits with the status for removal."""
 
@@ -134,6 +137,7 @@ def test_demoted_manager_leaves_and_exits(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.promise
 def test_a_demotion_that_would_lose_the_quorum_is_refused(tmp_path: Path) -> None:
     """With one of three managers unreachable, demoting another one fails with an explanation."""
 
@@ -160,6 +164,7 @@ async def _has(node: ManagerNode, names: set[str]) -> bool:
     return names <= await node.names()
 
 
+@pytest.mark.promise
 def test_deposed_leader_serves_no_stale_errors(tmp_path: Path) -> None:
     """A suspended leader's first responses reflect the changes made while it was suspended."""
 

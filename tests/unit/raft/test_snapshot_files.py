@@ -130,6 +130,7 @@ def test_failed_save_can_be_retried() -> None:
     pytest.fail("the save never completed")
 
 
+@pytest.mark.promise
 def test_every_flipped_bit_is_refused() -> None:
     """Any bit flip in a snapshot is reported with the file name."""
     disk = make_disk()
