@@ -21,12 +21,13 @@ from orch_model.services.modes import (
     is_scheduled,
     is_stopped,
     monitor_ms,
+    start_command,
 )
 from orch_model.services.revisions import can_roll_back
 from orch_model.templates.placeholders import container_id
 from orch_proto import defaults
 from orch_proto.control_pb2 import TaskCounts
-from orch_proto.objects_pb2 import Network, Service, Task
+from orch_proto.objects_pb2 import WAIT_REASON_STOPPED_SERVICE, Network, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (
     PUBLISH_MODE_HOST,
@@ -65,7 +66,12 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
         )
     if awaits_promotion(service):
         document["UpdateStatus"]["State"] = "paused"
-    if is_scheduled(service):
+    if service.wait.reason == WAIT_REASON_STOPPED_SERVICE:
+        document["UpdateStatus"] = {"State": "paused", "Message": service.wait.message}
+    if is_stopped(service):
+        # Docker's client would otherwise wait for tasks until the maintenance is over.
+        document["UpdateStatus"] = {"State": "completed", "Message": f"stopped until `{start_command(service)}`"}
+    elif is_scheduled(service):
         # Docker's client would otherwise wait for a run, which no change starts.
         document["UpdateStatus"] = {"State": "completed", "Message": "the job runs on its schedule"}
     if service.fault:

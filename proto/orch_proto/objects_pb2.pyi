@@ -1490,12 +1490,15 @@ class Revision(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
+    STAYS_STOPPED_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     spec_version: _builtins.int
     """What its tasks record. Revisions that can take over each other's tasks share it."""
     outcome: Global___ReleaseOutcome.ValueType
     """SUCCEEDED, or SUPERSEDED for a candidate that was given up. Only the first can be restored."""
+    stays_stopped: _builtins.bool
+    """`orch stack start` found a candidate, and this revision has had no task since."""
     has_completed: _builtins.bool
     """As in Service."""
     @_builtins.property
@@ -1514,11 +1517,12 @@ class Revision(_message.Message):
         spec: _specs_pb2.ServiceSpec | None = ...,
         outcome: Global___ReleaseOutcome.ValueType = ...,
         lost_slots: _abc.Iterable[_builtins.str] | None = ...,
+        stays_stopped: _builtins.bool = ...,
         has_completed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "spec", b"spec", "spec_version", b"spec_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "outcome", b"outcome", "spec", b"spec", "spec_version", b"spec_version", "stays_stopped", b"stays_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -103,7 +103,7 @@ def service_rows(
 
 
 def note_without_tasks(services: Iterable[Service]) -> None:
-    """Says why idle and stopped services have neither tasks nor logs."""
+    """Says why idle and stopped services run no tasks."""
     for service in services:
         name = service.spec.annotations.name
         if is_stopped(service):

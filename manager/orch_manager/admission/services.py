@@ -44,7 +44,7 @@ from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import written_volume
 from orch_model.services.constraints import constraints_of, preference_problem, unmet_reason
-from orch_model.services.modes import is_standalone, is_stopped, mention, start_command
+from orch_model.services.modes import is_dormant, is_standalone, is_stopped, mention, start_command
 from orch_model.services.revisions import has_fallback
 from orch_model.services.secret_variables import data_problem, secret_references
 from orch_proto import defaults
@@ -206,8 +206,9 @@ def _check_restored_constraints(reader: StoreReader, current: Service, restored:
         return
     unmet = unmet_reason(constraints, reader.all(Node))
     tasks = reader.find(Task, service_id=current.id)
-    answers = current.idle_since_unix_ms or any(map(task_states.is_serving, tasks))  # a request wakes an idle one
-    if unmet and answers:
+    has_replicas = current.spec.mode.HasField("global") or current.spec.mode.replicated.replicas
+    would_return = is_dormant(current) and has_replicas
+    if unmet and (would_return or any(map(task_states.is_serving, tasks))):
         why = f"{restored.annotations.name} would stop, because {unmet} of the earlier version"
         raise FailedPrecondition(what, why, "label or add a node, or deploy that version with other constraints")
 

@@ -5,7 +5,7 @@
 - During a rollout, it keeps those until a task of the candidate has passed. New tasks then get the candidate.
 - With start-first, an old task serves beside the new one until then. If the rollout fails first, the new one stops.
 - It never returns to a slot whose volume a candidate has taken over, which may have converted the files.
-  A migration during a stop can have the same effect (see `stops`).
+- A rollout that begins with `orch stack start` gives the candidate all slots (see `stops`).
 """
 
 from __future__ import annotations
@@ -182,12 +182,12 @@ def _has_outlived(old: Task, new: Task) -> bool:
 def _is_still_stable(slot: Slot, service: Service, reach: Reach) -> bool:
     """Returns whether a slot is one of the stable revision's, and the rollout has yet to begin with it."""
     tasks = [task for task in reach.tasks.get(slot, ()) if task.desired_state < task_states.REMOVE]
-    if is_lost(slot, service):
+    if is_lost(slot, service) or service.previous.stays_stopped:
         return False
     if tasks:
         live = [task for task in tasks if task_states.should_run(task)]
         return bool(live) and all(belongs_to(task, service.previous) for task in live)
-    # The slots that the release itself adds are the candidate's, and so are those of a service that was stopped.
+    # The slots that the release itself adds are the candidate's, and so are those of a service without tasks.
     if isinstance(slot, str) or slot > service.previous.spec.mode.replicated.replicas:
         return False
     others = (task for own in reach.tasks.values() for task in own if task_states.should_run(task))

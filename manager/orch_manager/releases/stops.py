@@ -3,6 +3,7 @@
 A stopped service accepts changes, but its wait, its rollout and its verdict stand still. So nothing succeeds without
 having run. After the start, no revision gets a task while a dependency is on its way: the stable one would meet a
 migration that was deployed meanwhile. If the dependency fails, the stable revision serves as in any other release.
+Otherwise the candidate gets all slots at once, so only a rollback can bring the stable revision back.
 """
 
 from __future__ import annotations
@@ -10,14 +11,15 @@ from __future__ import annotations
 from orch_manager.releases.completed_work import may_complete
 from orch_manager.releases.dependencies import UNCHECKED, ServiceLookup, is_abandoned, unmet_condition
 from orch_manager.releases.pods import pod_obstacle, waiting_together
-from orch_manager.releases.revision_choice import is_held, is_lost, note_lost, shares_slots
+from orch_manager.releases.revision_choice import is_held, shares_slots
 from orch_manager.releases.service_outcomes import only_needs_time
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.canary import has_canary
-from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped
+from orch_model.services.constraints import constraints_of, unmet_reason
+from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_stopped
 from orch_model.services.pods import partner_of
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
@@ -30,13 +32,13 @@ from orch_proto.objects_pb2 import (
     WAIT_REASON_START,
     WAIT_REASON_STOPPED_SERVICE,
     WAIT_REASON_UNCHECKED,
+    Node,
     Service,
     Stack,
     Task,
 )
 from orch_proto.types_pb2 import (
     CANARY_STAGE_STARTING,
-    DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
     UPDATE_STATE_PAUSED,
     UPDATE_STATE_UPDATING,
 )
@@ -76,10 +78,15 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
         return edited
     start_trial_of_count(edited, now_ms)
     edited.ClearField("global_nodes")
+    if has_fallback(service) and not service.previous.has_completed:
+        edited.previous.stays_stopped = True
     if service.update_status.state == UPDATE_STATE_UPDATING:
         edited.update_status.started_at_unix_ms = now_ms
         if has_canary(service):
             edited.update_status.canary = CANARY_STAGE_STARTING
+        elif unmet := _unmet_new_constraints(reader, service):
+            edited.update_status.state = UPDATE_STATE_PAUSED
+            edited.update_status.message = f"update paused: {unmet}"
     # A sharer follows its partner, and a rollout that has begun does not wait again.
     may_wait = not partner_of(service.spec.task) and (is_stable(service) or is_waiting(service))
     if may_wait and any(member.spec.depends_on for member in pod_services(reader, service)):
@@ -87,6 +94,15 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
         edited.wait.message = UNCHECKED
         edited.wait.since_unix_ms = service.wait.since_unix_ms or now_ms
     return edited
+
+
+def _unmet_new_constraints(reader: StoreReader, service: Service) -> str:
+    """Returns why a candidate would take all slots only to wait for a node. A global one takes none without a node."""
+    constraints = constraints_of(service.spec.task)
+    is_new = has_fallback(service) and constraints != constraints_of(service.previous.spec.task)
+    if not is_new or is_global(service) or service.rolls_with_pod:
+        return ""
+    return unmet_reason(constraints, reader.all(Node))
 
 
 def with_start_checked(reader: StoreReader, service: Service, find: ServiceLookup) -> Service:
@@ -111,10 +127,6 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
     else:  # its candidate goes on waiting
         edited.wait.reason = WAIT_REASON_UNCHECKED
         edited.wait.message = UNCHECKED
-        if _would_wake_after_migration(reader, service, find):
-            for slot in range(1, service.spec.mode.replicated.replicas + 1):
-                if not is_lost(slot, edited):
-                    note_lost(slot, edited)
     return edited
 
 
@@ -131,15 +143,6 @@ def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLo
         if not has_worked and not follows_others and not _is_on_its_way(reader, other, pruned, find):
             return False
     return True
-
-
-def _would_wake_after_migration(reader: StoreReader, service: Service, find: ServiceLookup) -> bool:
-    """Returns whether a rollout begins now, after a migration. With `idle_after`, the stable revision would start."""
-    if not has_fallback(service) or not service.previous.spec.idle_after_ms or has_canary(service):
-        return False
-    members = waiting_together(reader, service)
-    conditions = {each.condition for member in members for each in member.spec.depends_on}
-    return DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY in conditions and pod_obstacle(reader, members, find) is None
 
 
 def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find: ServiceLookup) -> bool:

@@ -68,6 +68,7 @@ def other_operations(shape: Shape) -> list[ops.Operation]:
     choices += [ops.RestoreNodes(), ops.Rebalance(), ops.ChangeLeader(), ops.ChangeLeader(hurry=True)]
     choices += [ops.Maintain(each) for each in (None, ops.Deploy(), ops.RollBackStack(), ops.ChangeLeader())]
     choices += [ops.Maintain(ops.Deploy(), only_site=True)]
+    choices += [ops.Maintain(ops.Deploy(program)) for program in ("crashes", "unplaceable")]
     by_feature = [
         (shape.replicas != "global", [ops.Scale(0), ops.Scale(1), ops.Scale(4)]),
         (shape.canary, [ops.Promote()] * 6),

@@ -8,13 +8,15 @@ from dataclasses import dataclass
 import pytest
 
 import orch
+from orch_docker.service_to_docker import service_document
 from orch_manager.store.transaction import Transaction
-from orch_proto.objects_pb2 import RUN_OUTCOME_SKIPPED, Cluster, Service
+from orch_proto.objects_pb2 import RUN_OUTCOME_SKIPPED, Cluster, Service, Task
 from simulation.client_rig import virtual_clocks  # noqa: F401 -- a fixture
 from simulation.releases import operations as ops
 from simulation.releases.operations import Deploy, Maintain
 from simulation.releases.oracle import Story
 from simulation.releases.player import play
+from simulation.releases.pod_rig import Pods, simulated, web
 from simulation.releases.stacks import Shape, load
 from simulation.releases.world import World
 
@@ -62,6 +64,46 @@ def test_a_revision_that_never_ran_is_not_stable() -> None:
     assert [each.release for each in story.now.of("site")] == [1, 1]
 
 
+@pytest.mark.parametrize("shape", [Shape(order="stop-first"), *SHAPES[1:]], ids=str)
+def test_the_stable_revision_serves_if_the_candidate_crashes_after_the_start(shape: Shape) -> None:
+    story = play(shape, Deploy(), Maintain(Deploy("crashes")))
+    assert story.last.result.text.endswith("start: failed")
+    assert {each.release for each in story.now.processes} == {1}
+
+
+@pytest.mark.parametrize(("program", "release"), [("crashes", 2), ("unplaceable", 1)])
+def test_the_stable_revision_returns_only_to_a_volume_that_no_candidate_had(program: str, release: int) -> None:
+    assert started(play(SHAPES[0], Deploy(), Maintain(Deploy(program))), "site") == {release}
+
+
+def test_a_failure_beside_the_stable_revision_still_pauses() -> None:
+    assert play(Shape(canary=True), Deploy(), Maintain(Deploy("crashes"))).now.history[2] == "paused"
+
+
+@simulated
+async def test_a_rollback_does_not_strand_a_stopped_service(world: Pods) -> None:
+    await world.api.nodes.edit("node0", lambda spec: spec.annotations.labels.update(disk="ssd"))
+    await world.release(web=web(1, placement={"constraints": ["node.labels.disk==ssd"]}))
+    await world.release(web=web(2))
+    await world.api.nodes.edit("node0", lambda spec: spec.annotations.labels.clear())
+    await world.api.stacks.stop("shop")
+    with pytest.raises(orch.FailedPrecondition, match="disk==ssd"):
+        await world.api.stacks.rollback("shop")
+
+
+@simulated
+async def test_stopped_tasks_stay_for_their_logs_until_the_start_or_removal(world: Pods) -> None:
+    await world.release(web=web(1))
+    for end in (world.api.stacks.start, world.api.stacks.remove):
+        task_ids = set(world.processes)
+        await world.api.stacks.stop("shop")
+        await ops.ChangeLeader().run(world)
+        assert task_ids == {task.id for task in world.store.all(Task)}
+        await end("shop")
+        await world.settle()
+        assert task_ids.isdisjoint(task.id for task in world.store.all(Task))
+
+
 @pytest.mark.parametrize("deploy", [Deploy("unplaceable"), Deploy("crashes", hurry=True)], ids=str)
 def test_a_stop_does_not_spread_an_unproven_update(deploy: Deploy) -> None:
     assert [each.release for each in play(Shape(), Deploy(), deploy, Maintain()).now.of("site")] == [1, 1]
@@ -106,6 +148,9 @@ class DeployBehindStoppedMigration(ops.Operation):
         assert result.status == "failed"
         assert "waits for shop_migrate, which is stopped" in result.text
         assert {each.release for each in world.processes.values()} == {1}
+        # Docker's client stops waiting at either state.
+        for name, state in (("shop_migrate", "completed"), ("shop_web", "paused")):
+            assert service_document(world.store.find(Service, name=name)[0], {})["UpdateStatus"]["State"] == state
         await world.api.stacks.start("shop", "shop_migrate")
 
 

@@ -74,6 +74,10 @@ def record_node_count(transaction: Transaction, service: Service, count: int) ->
 
 def _create(transaction: Transaction, service: Service, action: Create, task_id: str) -> None:
     if action.is_stable:
+        if service.previous.stays_stopped:
+            edited = transaction.edit(Service, service.id)
+            edited.previous.stays_stopped = False
+            transaction.stage(edited)
         service = without_candidate(service)
     elif takes_volumes(action.slot, service):
         # The candidate may convert the files, so the stable revision of its pod must never return to this slot.
