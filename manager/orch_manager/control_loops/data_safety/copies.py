@@ -40,7 +40,9 @@ def users_of_copies(
     # One replica stands for all those of its service that would join it.
     known = {(task.service_name, *local_volumes(task)) for task in users}
     survey = Survey(reader)
-    revisions = (each for service in queries.services(reader) for each in serving_revisions(service))
+    revisions = (
+        each for service in filter(needs_its_data, queries.services(reader)) for each in serving_revisions(service)
+    )
     for service in revisions:
         for replica in survey.replicas(service, names):
             task = replica.task

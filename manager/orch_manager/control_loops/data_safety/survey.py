@@ -6,21 +6,30 @@ A replica counts even if it has no task now: an idle service wakes, a schedule c
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 
 from orch_manager.control_loops.scheduler.filters import Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeSet, host_ports
 from orch_manager.control_loops.scheduler.volume_affinity import Affinities, Affinity, broken_rule
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
-from orch_manager.state.volume_copies import copies_of, local_volumes, node_name, stays_with_volumes, volume_sources
+from orch_manager.state.volume_copies import (
+    CURRENT,
+    copies_of,
+    local_volumes,
+    node_name,
+    stays_with_volumes,
+    volume_sources,
+)
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, most_tasks
 from orch_model.services.releases import serving_specs
 from orch_model.services.revisions import without_candidate
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,19 +67,22 @@ def serving_revisions(service: Service) -> list[Service]:
 
 def needs_its_data(service: Service) -> bool:
     """Returns whether any revision that can get tasks `follows_data`. A candidate that does not may still fail."""
+    if not any(spec.task.container.mounts for spec in serving_specs(service)):
+        return False
     return any(map(follows_data, serving_revisions(service)))
 
 
 def may_run(reader: StoreReader, service: Service, slot: int) -> bool:
     """Returns whether a slot has a task, or can get one without a change to its service's spec."""
     runs_once = (is_job(service) and not is_scheduled(service)) or service.has_completed or is_standalone(service)
-    if not runs_once and slot <= _most_slots(reader, service):
+    if not runs_once and slot <= most_slots(reader, service):
         return True
     live = filter(task_states.should_run, reader.find(Task, slot=(service.id, slot)))
     return not all(map(task_states.is_completed_job, live))
 
 
-def _most_slots(reader: StoreReader, service: Service) -> int:
+def most_slots(reader: StoreReader, service: Service) -> int:
+    """Returns the highest slot that a service can use without a change to its spec or that of its pod's owner."""
     owner = pod_services(reader, service)[0]
     return owner.spec.mode.replicated_job.total_completions or most_tasks(owner.spec)
 
@@ -89,7 +101,8 @@ class Survey:
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
-        self._loaded: set[str] = set()
+        #: For each volume that is loaded, the nodes with a current copy.
+        self._holders: dict[str, set[str]] = {}
         self._suitable: dict[tuple[Requirements, ...], list[Node]] = {}
 
     def replicas(self, service: Service, volumes: Collection[str] = ()) -> Iterator[Replica]:
@@ -99,13 +112,55 @@ class Survey:
             service: it need not be the stored one.
             volumes: if given, replicas that mount none of these may be left out.
         """
-        slots = self._slots(service, volumes) if follows_data(service) else []
+        if follows_data(service):
+            yield from self._replicas(service, self._slots(service, volumes))
+
+    def unsettled(self, service: Service, first_slot: int = 1) -> Iterator[Replica]:
+        """Works like `replicas` from a slot on, but may leave out those without an obstacle or a separate copy."""
+        slots = self._slots(service, ())[first_slot - 1 :] if follows_data(service) else []
+        if len(slots) > 1:
+            others = set(slots).difference(self._settled(service, set(slots)))
+            slots = sorted(others.difference(self._starting_alone(service, others)))
+        return self._replicas(service, slots)
+
+    def _settled(self, service: Service, slots: set[int]) -> Iterator[int]:
+        """Yields the slots whose own copies are all on one node that suits them. That is the usual case."""
+        name = service.spec.annotations.name
+        owned: defaultdict[str, defaultdict[int, set[str]]] = defaultdict(lambda: defaultdict(set))
+        for copy in self._reader.find(VolumeCopy, service_name=name):
+            for entry in copy.replicas:
+                if entry.service_name == name and copy.state == CURRENT:
+                    for slot in slots.intersection(entry.slots):
+                        owned[copy.node_id][slot].add(copy.volume)
+        rules = self._rules(service)
+        task = _example(service, 1)
+        sources = volume_sources(task.spec)
+        for node_id, by_slot in owned.items():
+            if node_id in self._nodes.infos and not self._broken_rule(rules, node_id):
+                for slot, volumes in by_slot.items():
+                    task.slot = slot
+                    if volumes.issuperset(sources) or volumes.issuperset(local_volumes(task)):
+                        yield slot
+
+    def _starting_alone(self, service: Service, slots: set[int]) -> Iterator[int]:
+        """Yields the slots whose volumes all have names of their own, and do not exist yet."""
+        task = _example(service, 2)
+        if set(local_volumes(task)).intersection(local_volumes(_example(service, 1))):
+            return
+        for slot in slots:
+            task.slot = slot
+            if not any(copies_of(self._reader, volume) for volume in local_volumes(task)):
+                yield slot
+
+    def _replicas(self, service: Service, slots: Sequence[int]) -> Iterator[Replica]:
         if not slots:
             return
-        pod = pod_services(self._reader, service)
-        rules = tuple(Requirements.from_task(_example(member, 1)) for member in pod if not member.pending_delete)
+        rules = self._rules(service)
         of_first = set(local_volumes(_example(service, 1)))
+        spreads = slots[-1] > 1 and self._spreads(pod_services(self._reader, service)[0], rules)
+        may_split = {name for name in of_first if spreads and not self._nodes.volumes.has_backup(name)}
         by_volumes: dict[tuple[str, ...], Affinities] = {}
+        obstacles: dict[Affinity, Obstacle | None] = {}
         for slot in slots:
             task = _example(service, slot)
             names = tuple(local_volumes(task))
@@ -113,9 +168,15 @@ class Survey:
                 self._load(names)
                 by_volumes[names] = Affinities(task, self._nodes)
             affinity = by_volumes[names].for_task(task)
-            common = sorted(of_first.intersection(names)) if slot > 1 and self._spreads(pod[0], rules) else []
+            if affinity not in obstacles:
+                obstacles[affinity] = self._obstacle(affinity, rules)
+            common = sorted(may_split.intersection(names)) if slot > 1 else []
             separate = tuple(name for name in common if self._starts_copy(service, task, name, affinity))
-            yield Replica(task, affinity, self._obstacle(affinity, rules), separate)
+            yield Replica(task, affinity, obstacles[affinity], separate)
+
+    def _rules(self, service: Service) -> tuple[Requirements, ...]:
+        pod = pod_services(self._reader, service)
+        return tuple(Requirements.from_task(_example(member, 1)) for member in pod if not member.pending_delete)
 
     @cached_property
     def _nodes(self) -> NodeSet:
@@ -126,17 +187,19 @@ class Survey:
         return nodes
 
     def _load(self, volumes: Collection[str]) -> None:
-        for volume in set(volumes) - self._loaded:
-            self._loaded.add(volume)
-            for copy in copies_of(self._reader, volume):
-                self._nodes.volumes.put_copy(copy)
+        for volume in volumes:
+            if volume not in self._holders:
+                copies = copies_of(self._reader, volume)
+                self._holders[volume] = {copy.node_id for copy in copies if copy.state == CURRENT}
+                for copy in copies:
+                    self._nodes.volumes.put_copy(copy)
 
     def _slots(self, service: Service, volumes: Collection[str]) -> list[int]:
         sources = volume_sources(service.spec.task)
         is_named = not volumes or any(source in volumes for source in sources)
         if not is_named and not any("{{" in source for source in sources):
             return []
-        slots = range(1, max(1, _most_slots(self._reader, service)) + 1)
+        slots = range(1, max(1, most_slots(self._reader, service)) + 1)
         if is_named:
             return list(slots)
         # A name that differs by slot contains the slot's number, so thousands of others need not be tried.
@@ -160,18 +223,18 @@ class Survey:
             return False
         may_start_later = owner.spec.HasField("autoscale") or _most_per_node(owner) > 0
         may_use_new_nodes = may_start_later and not any(each.constraints for each in rules)
-        return may_use_new_nodes or len(self._suitable_nodes(rules)) > 1
+        suitable = (key for key in self._nodes.infos if not self._broken_rule(rules, key))
+        return may_use_new_nodes or len(list(islice(suitable, 2))) > 1
 
     def _starts_copy(self, service: Service, task: Task, volume: str, affinity: Affinity) -> bool:
-        index = self._nodes.volumes
-        if index.has_backup(volume) or index.own_node(volume, task):
+        if self._nodes.volumes.own_node(volume, task):
             return False
         if affinity.lost:
             return True  # once the data is back, or given up
         holders = dict(affinity.needs).get(volume)
         if holders is None:
             return not affinity.needs  # another volume keeps the replicas together
-        return 0 < _most_per_node(service) * len(index.sites(volume)) < task.slot
+        return 0 < _most_per_node(service) * len(self._holders[volume]) < task.slot
 
     def _obstacle(self, affinity: Affinity, rules: tuple[Requirements, ...]) -> Obstacle | None:
         if affinity.lost:
@@ -192,7 +255,7 @@ class Survey:
         why = f"volume {volume} is on {source} ({reason})"
         if not targets:
             return Obstacle(volume, why)
-        taken = {site.node_id for site in self._nodes.volumes.sites(volume)}
+        taken = self._holders[volume]
         target = next((node for node in targets if node.id not in taken), targets[0])
         option = f"--from {source} " if len(taken) > 1 else ""
         return Obstacle(volume, why, f"orch volume move {option}{volume} {node_name(self._reader, target.id)}")

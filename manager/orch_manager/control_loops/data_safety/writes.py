@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from orch_manager.control_loops.data_safety.survey import Survey, may_run, serving_revisions
+from orch_manager.control_loops.data_safety.survey import (
+    Replica,
+    Survey,
+    may_run,
+    most_slots,
+    needs_its_data,
+    serving_revisions,
+)
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
@@ -36,18 +43,29 @@ def data_warnings(reader: StoreReader, written: Iterable[StoreObject]) -> list[s
     before, after = Survey(reader), Survey(state)
     warnings: list[str] = []
     for service in services.values():
-        if not service.is_retiring:
-            warnings += _warnings(before, after, reader.get(Service, service.id) or Service(), service)
+        if needs_its_data(service) and not service.is_retiring:
+            old = reader.get(Service, service.id) or Service()
+            # Scaling concerns only the slots that it adds.
+            has_same_needs = _needs(reader, old) == _needs(state, service)
+            first_slot = most_slots(reader, old) + 1 if has_same_needs else 1
+            warnings += _warnings(before, after, old, service, first_slot)
     return warnings
 
 
-def _warnings(before: Survey, after: Survey, old: Service, new: Service) -> Iterator[str]:
-    if obstacle := next((each.obstacle for each in after.replicas(new) if each.obstacle), None):
+def _needs(reader: StoreReader, service: Service) -> list[object]:
+    """Returns the parts of a pod's specs that decide where its replicas and their data go."""
+    specs = (member.spec for member in pod_services(reader, service))
+    return [(spec.task, spec.annotations, spec.endpoint, spec.HasField("autoscale")) for spec in specs]
+
+
+def _warnings(before: Survey, after: Survey, old: Service, new: Service, first_slot: int) -> Iterator[str]:
+    latest, *stable = (list(after.unsettled(each, first_slot)) for each in serving_revisions(new))
+    if obstacle := next((each.obstacle for each in latest if each.obstacle), None):
         advice = f"; to continue: {obstacle.move}" if obstacle.move else ""
         yield f"{name_of(new)} waits for its data: {obstacle.why}{advice}"
-    separate = _separate_copies(after, new)
+    separate = _separate_copies([latest, *stable])
     if separate:
-        separate -= _separate_copies(before, old)
+        separate -= _separate_copies(before.unsettled(each, first_slot) for each in serving_revisions(old))
     for volume in sorted({volume for volume, _ in separate}):
         yield (
             f"replicas of {name_of(new)} on different nodes get separate copies of volume {volume}, which start "
@@ -55,9 +73,8 @@ def _warnings(before: Survey, after: Survey, old: Service, new: Service) -> Iter
         )
 
 
-def _separate_copies(survey: Survey, service: Service) -> set[tuple[str, int]]:
-    replicas = (each for revision in serving_revisions(service) for each in survey.replicas(revision))
-    return {(volume, each.task.slot) for each in replicas for volume in each.separate}
+def _separate_copies(revisions: Iterable[Iterable[Replica]]) -> set[tuple[str, int]]:
+    return {(volume, each.task.slot) for replicas in revisions for each in replicas for volume in each.separate}
 
 
 def wait_for_data(reader: StoreReader, service: Service) -> Wait | None:
@@ -69,11 +86,11 @@ def wait_for_data(reader: StoreReader, service: Service) -> Wait | None:
             earlier.set(Service, member.id, without_candidate(member))
     before, after = Survey(earlier), Survey(reader)
     for member in pod:
-        away = {each.task.slot: each.obstacle for each in after.replicas(member) if each.obstacle}
+        away = {each.task.slot: each.obstacle for each in after.unsettled(member) if each.obstacle}
         if not away:
             continue
         old = earlier.get(Service, member.id) or member
-        stranded = {each.task.slot for each in before.replicas(old) if each.obstacle}
+        stranded = {each.task.slot for each in before.unsettled(old) if each.obstacle}
         for slot, obstacle in away.items():
             serves = any(map(task_states.is_serving, reader.find(Task, slot=(pod[0].id, slot))))
             has_something_to_lose = serves or (slot not in stranded and may_run(reader, member, slot))
