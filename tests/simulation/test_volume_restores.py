@@ -175,3 +175,13 @@ async def test_a_restore_is_an_event_with_the_time_of_its_data(cluster: Simulate
         "restored: on node2, as of 1970-01-01 00:00 UTC",
         "restored: on node1, as of 1970-01-01 00:00 UTC",
     ]
+
+
+@simulated
+async def test_a_restore_stays_with_the_stable_revision(cluster: SimulatedCluster) -> None:
+    """The candidate may not use the volume's node, but the task that serves does."""
+    for node in ("node1", "nowhere"):
+        await deploy(cluster, database(on=node))
+        (result,) = await restore(cluster, [saved()])
+        assert result.target == "node2"
+        assert "node2" in places(cluster)

@@ -246,6 +246,12 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
 
 def _suits_stable(reader: StoreReader, tasks: Iterable[Task], node_id: str) -> bool:
     """Returns whether a node suits some tasks if each unfinished release leaves them their earlier placement."""
+    stable = _with_stable_placement(reader, tasks)
+    return bool(stable) and not _obstacle(_with_requirements(stable), _node_infos(reader, [node_id])[0])
+
+
+def _with_stable_placement(reader: StoreReader, tasks: Iterable[Task]) -> list[Task]:
+    """Returns tasks with the placement from before each unfinished release. Empty if there is no such release."""
     stable = list(map(copy_of, tasks))
     has_release = False
     for task in stable:
@@ -253,7 +259,7 @@ def _suits_stable(reader: StoreReader, tasks: Iterable[Task], node_id: str) -> b
         if service and (len(serving_specs(service)) > 1 or waits_for_data(service)):
             task.spec.placement.CopyFrom(service.previous.spec.task.placement)
             has_release = True
-    return has_release and not _obstacle(_with_requirements(stable), _node_infos(reader, [node_id])[0])
+    return stable if has_release else []
 
 
 def suitable_targets(
@@ -308,11 +314,12 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
     """Checks the node of an import whose user named none. A compromised worker can claim to have a copy.
 
     Raises:
-        FailedPrecondition: the constraints of all services that mount the volume exclude it.
+        FailedPrecondition: the constraints of all services that mount the volume exclude it, in each revision.
     """
     node = reader.get(Node, plan.target) or Node()
     tasks = list(_future_users(reader, plan.volumes))
-    if tasks and all(first_violated(constraints_of(task.spec), node) for task in tasks):
+    revisions = [*tasks, *_with_stable_placement(reader, tasks)]
+    if tasks and all(first_violated(constraints_of(task.spec), node) for task in revisions):
         why = f"its copy is on {node_name(reader, plan.target)}, where {tasks[0].service_name} may not run"
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
 
