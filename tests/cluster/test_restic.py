@@ -253,3 +253,18 @@ def test_the_death_of_a_host(target: BackupTarget, data: Path, tmp_path: Path, m
     asyncio.run(repository.prune())
     assert asyncio.run(repository.backups()) == [newest]
     assert not list(locks.iterdir())
+
+
+@pytest.mark.long
+@both_versions
+def test_whatever_was_saved_is_restored_or_reported(target: BackupTarget, data: Path, tmp_path: Path) -> None:
+    """A tree that is too deep for a move comes back. A link that restic has changed gets a warning."""
+    deep = "d/" * (defaults.VOLUME_DEPTH + 5)
+    (data / deep).mkdir(parents=True)
+    os.mknod(data / deep / "null", stat.S_IFCHR | 0o666, os.makedev(1, 3))
+    (data / "latin").symlink_to(os.fsdecode(b"caf\xe9"))
+    restored = tmp_path / "restored"
+    report = asyncio.run(restore(target, asyncio.run(save(target, data)).id, restored))
+    assert not list((restored / deep).iterdir())
+    is_changed = (restored / "latin").readlink() != (data / "latin").readlink()
+    assert any("symbolic links" in each for each in report.warnings) == is_changed

@@ -87,22 +87,15 @@ def _opened(file: TreeFile) -> Iterator[_Found]:
         os.close(descriptor)
 
 
-def remove_privileged(directory: str) -> tuple[int, int]:
-    """Removes the device nodes and attributes that an import would not create, from a directory that no task uses.
-
-    Returns:
-        The size of its files in bytes, and the number of device nodes.
-    """
-    size_bytes = devices = 0
-    for found in _opened_files(directory):
-        size_bytes += found.entry.size
-        if is_device(found.entry):
-            os.unlink(found.file.leaf, dir_fd=found.file.parent)
-            devices += 1
-        for name in found.entry.xattrs:
-            if not keeps_xattr(name, exact=False):
-                os.removexattr(found.descriptor, name)
-    return size_bytes, devices
+def remove_privileged_xattrs(path: str) -> None:
+    """Removes the attributes that only a move copies, from a file that no task can reach."""
+    try:
+        for name in os.listxattr(path, follow_symlinks=False):
+            if name.startswith(_PRIVILEGED_XATTRS):
+                os.removexattr(path, name, follow_symlinks=False)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
 
 
 def _xattrs(descriptor: int) -> dict[str, bytes]:

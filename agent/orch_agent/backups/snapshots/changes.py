@@ -76,7 +76,7 @@ class Baseline:
         """Removes from a copy all that may have changed in the volume since this baseline."""
         elapsed_ns = time.monotonic_ns() - self._monotonic_ns
         since_ns = min(self._unix_ns, time.time_ns() - elapsed_ns) - _MARGIN_NS  # the clock may have been set back
-        for entry in _entries(copy, on_error=_raise_unless_removed):
+        for entry in entries_below(copy):
             original = self._source + entry.path.removeprefix(copy)
             if not self._is_unchanged(original, since_ns, was_directory=entry.is_dir(follow_symlinks=False)):
                 files.remove_tree(Path(entry.path))
@@ -113,12 +113,19 @@ def apparent_bytes(directory: str) -> int:
 
 def _statuses(top: str) -> Iterator[tuple[str, os.stat_result]]:
     """Yields the paths below a directory with their status. It skips what a task removes or replaces meanwhile."""
-    for entry in _entries(top, on_error=lambda _error: None):
+    for entry in entries_below(top, on_error=lambda _error: None):
         with suppress(OSError):
             yield entry.path, entry.stat(follow_symlinks=False)
 
 
-def _entries(top: str, *, on_error: Callable[[OSError], None]) -> Iterator[os.DirEntry[str]]:
+def _raise_unless_removed(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError):
+        raise error
+
+
+def entries_below(
+    top: str, *, on_error: Callable[[OSError], None] = _raise_unless_removed
+) -> Iterator[os.DirEntry[str]]:
     """Yields everything below a directory, parents first. Unlike `os.walk`, it keeps no listing in memory."""
     waiting = [top]
     while waiting:
@@ -130,8 +137,3 @@ def _entries(top: str, *, on_error: Callable[[OSError], None]) -> Iterator[os.Di
                     yield entry
         except OSError as error:
             on_error(error)
-
-
-def _raise_unless_removed(error: OSError) -> None:
-    if not isinstance(error, FileNotFoundError):
-        raise error
