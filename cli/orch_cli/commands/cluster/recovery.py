@@ -22,6 +22,7 @@ from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import escape_line
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_time
+from orch_model.services.modes import is_stopped
 from orch_proto import defaults
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
@@ -44,6 +45,8 @@ If the root CA was rotated after the backup, rotate it again when all nodes are 
 _AFTER_TOTAL_LOSS: Final = """\
 The old nodes are removed. To add hosts: orch node add, or orch cluster token worker
 Users who were removed after the backup are valid again. Check them: orch cluster user ls"""
+_LOCKED: Final = """\
+After a restart, this manager needs the unlock key from the time of the backup. Save it now: orch cluster lock --show"""
 _PAUSED: Final = "Backups and scheduled jobs are paused. Unless this is a rehearsal, run: orch backup resume"
 
 
@@ -145,9 +148,21 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
             response = await daemon.restore(stream, datastore=datastore(arguments), **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
     print(_AFTER_RESTORE)
-    if await _are_backups_paused(arguments):
-        print(_PAUSED)
+    await _print_reminders(arguments)
     return EXIT_OK
+
+
+async def _print_reminders(arguments: argparse.Namespace) -> None:
+    """Prints what the restored state needs from a person."""
+    async with connect(arguments) as client:
+        cluster = (await client.cluster.info()).cluster
+        stopped = sorted(each.spec.annotations.name for each in await client.services.list() if is_stopped(each))
+    if cluster.spec.autolock:
+        print(_LOCKED)
+    if stopped:
+        print(f"These services were stopped at the backup, and wait for orch stack start: {', '.join(stopped)}")
+    if cluster.backups_paused_since_unix_ms:
+        print(_PAUSED, flush=True)
 
 
 async def _are_backups_paused(arguments: argparse.Namespace) -> bool:
@@ -164,7 +179,8 @@ async def _restore_from_target(arguments: argparse.Namespace) -> int:
         print("\nNot restored:")
         for line in (*data.failures, *data.gaps):
             print(f"  {escape_line(line)}")
-    print(f"\n{_AFTER_RESTORE if arguments.keep_nodes else _AFTER_TOTAL_LOSS}\n{_PAUSED}", flush=True)
+    print(f"\n{_AFTER_RESTORE if arguments.keep_nodes else _AFTER_TOTAL_LOSS}")
+    await _print_reminders(arguments)
     if data.failures:
         advice = "remove the causes above, and repeat this command before you resume backups"
         raise CliError("the restore is incomplete", "some volumes or images are still missing", advice)
