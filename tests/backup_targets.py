@@ -47,8 +47,8 @@ def s3_target(folder: Path, address: str = "127.0.0.1", port: int = 0, *, tls: b
     target = BackupTarget(url=f"s3:{'https' if tls else 'http'}://{address}:{port}/backups", environment=S3_KEYS)
     arguments = [target.url, "--env-file", str(folder / "keys.env")]
     command = [program, "serve", "s3", "buckets", f"--addr={address}:{port}", "--config=", "--log-file=log"]
-    # Without its cache of directories, it notices what a test does to the files.
-    command += [f"--auth-key={','.join(S3_KEYS.values())}", "--dir-cache-time=0s", "--cache-dir=cache"]
+    # It must notice what a test does to the files. With a cache time of 0, it spins after a large upload.
+    command += [f"--auth-key={','.join(S3_KEYS.values())}", "--dir-cache-time=100ms", "--cache-dir=cache"]
     if tls:
         if not (folder / "ca.pem").exists():
             request = "openssl req -x509 -newkey ed25519 -nodes -keyout tls.key -out ca.pem -subj /CN=s3 -addext"
@@ -61,8 +61,10 @@ def s3_target(folder: Path, address: str = "127.0.0.1", port: int = 0, *, tls: b
 
 
 @contextmanager
-def sftp_target(folder: Path, address: str = "127.0.0.1", port: int = 0) -> Iterator[ServedTarget]:
-    """Runs sshd, which allows only SFTP."""
+def sftp_target(
+    folder: Path, address: str = "127.0.0.1", port: int = 0, *, options: str = ""
+) -> Iterator[ServedTarget]:
+    """Runs sshd, which allows only SFTP. `options` are those of sftp-server."""
     prefix = _installed("sshd")
     port = port or free_ports()
     directory = folder / "backups"
@@ -75,7 +77,8 @@ def sftp_target(folder: Path, address: str = "127.0.0.1", port: int = 0) -> Iter
     (folder / "passwd").write_text(USERS)
     (folder / "sshd_config").write_text(
         f"ListenAddress {address}:{port}\nHostKey {host_key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\n"
-        "PidFile none\nSubsystem sftp internal-sftp\nForceCommand internal-sftp\nKexAlgorithms curve25519-sha256\n"
+        f"PidFile none\nSubsystem sftp internal-sftp\nForceCommand internal-sftp {options}\n"
+        "KexAlgorithms curve25519-sha256\n"
     )
     url = f"sftp://ann@{address}:{port}/{directory}"
     target = BackupTarget(url=url, ssh_key=key.read_bytes(), known_hosts=known_hosts.read_text())

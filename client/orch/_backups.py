@@ -97,7 +97,7 @@ class Backups:
         """Ends the pause of backups and schedules after a restore of the cluster. Returns whether they were paused.
 
         Raises:
-            FailedPrecondition: another cluster has written to the target since, and `force` is not set.
+            FailedPrecondition: the target cannot be written, or another cluster may use it and `force` is not set.
         """
         request = backups.ResumeBackupsRequest(force=force)
         with rpc_errors("resume the backups"):

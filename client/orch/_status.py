@@ -11,6 +11,7 @@ from orch._connection.connection import Connection
 from orch._objects import Objects, T
 from orch_model.enums import enum_word
 from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, task_names
+from orch_model.status.backup_problems import BROKEN_TARGET
 from orch_model.status.explanation import Explanation, Kind, explain, related_ids
 from orch_model.status.problem import ClusterProblem, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems
@@ -61,7 +62,7 @@ def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
     names.update(map(snapshot.stack_name, snapshot.services.values()))
     if stack not in names and snapshot.info.raft_index:  # A manager without any state cannot tell.
         raise NotFound(f"cannot show the status of the stack {stack}", "it was not found", "see `orch stack ls`")
-    return with_causes(problems, lambda each: each.stack == stack or each.key == NO_LEADER)
+    return with_causes(problems, lambda each: each.stack == stack or each.key in (NO_LEADER, BROKEN_TARGET))
 
 
 async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_id: str) -> Snapshot:

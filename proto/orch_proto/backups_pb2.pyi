@@ -215,7 +215,7 @@ class BackupRecord(_message.Message):
 
     @_builtins.property
     def damage(self) -> Global___BackupFailure:
-        """Set from a check that has found damage until one that finds none."""
+        """Set from the discovery of damage, or of another cluster's writes, until a check that finds none."""
 
     def __init__(
         self,
@@ -244,19 +244,23 @@ class BackupFailure(_message.Message):
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     why: _builtins.str
     advice: _builtins.str
+    code: _builtins.str
+    """As listed for BackupCall, or empty."""
     def __init__(
         self,
         *,
         since_unix_ms: _builtins.int = ...,
         why: _builtins.str = ...,
         advice: _builtins.str = ...,
+        code: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "since_unix_ms", b"since_unix_ms", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "code", b"code", "since_unix_ms", b"since_unix_ms", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -344,7 +348,7 @@ class BackupCall(_message.Message):
     """One step. The node sends its progress as ImageTransfer, at least every few seconds, and ends with RelayResult.backups.
     Sent only by the leader. The errors have these codes:
       PERMISSION_DENIED   the target refuses the credentials      UNAUTHENTICATED     the password is wrong
-      DEADLINE_EXCEEDED   the target is unreachable               RESOURCE_EXHAUSTED  the target or the node is full
+      DEADLINE_EXCEEDED   the target is unreachable or unmounted  OUT_OF_RANGE        the target is full
       NOT_FOUND           there is no such repository or backup   DATA_LOSS           the repository is damaged
     """
 
@@ -371,6 +375,8 @@ class BackupCall(_message.Message):
         """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left of the state."""
         STEP_CHECK: BackupCall._Step.ValueType  # 8
         """Reads and verifies everything."""
+        STEP_TEST_WRITING: BackupCall._Step.ValueType  # 9
+        """Creates and deletes a lock, which shows that the credentials may write."""
         STEP_CREATE_MARKER: BackupCall._Step.ValueType  # 20
         """These test a directory target with the empty file `marker`, and need no repository."""
         STEP_FIND_MARKER: BackupCall._Step.ValueType  # 21
@@ -392,6 +398,8 @@ class BackupCall(_message.Message):
     """Forgets `backup_ids`, or else what `keep` does not keep. Returns what is left of the state."""
     STEP_CHECK: BackupCall.Step.ValueType  # 8
     """Reads and verifies everything."""
+    STEP_TEST_WRITING: BackupCall.Step.ValueType  # 9
+    """Creates and deletes a lock, which shows that the credentials may write."""
     STEP_CREATE_MARKER: BackupCall.Step.ValueType  # 20
     """These test a directory target with the empty file `marker`, and need no repository."""
     STEP_FIND_MARKER: BackupCall.Step.ValueType  # 21
@@ -630,7 +638,7 @@ class ResumeBackupsRequest(_message.Message):
 
     FORCE_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
-    """Resume even if another cluster has written to the target since the restore."""
+    """Resume even if another cluster may still be using the target."""
     def __init__(
         self,
         *,

@@ -144,7 +144,7 @@ def test_s3(template: Path, data: Path, tmp_path: Path) -> None:
     """S3 works with a private CA, and wrong credentials are named."""
     with s3_target(tmp_path / "s3", tls=True) as served:
         target = served.target
-        assert_fails(save(target, data), "FAILED_PRECONDITION", "backups are not at")
+        assert_fails(save(target, data), "DEADLINE_EXCEEDED", "backups are not at")
         shutil.copytree(template, served.directory, dirs_exist_ok=True)
         asyncio.run(restore(target, asyncio.run(save(target, data)).id, tmp_path / "restored"))
         assert described(tmp_path / "restored") == described(data)
@@ -160,7 +160,7 @@ def test_sftp(template: Path, data: Path, tmp_path: Path) -> None:
     """SFTP works, but only with the right keys at both ends."""
     with sftp_target(tmp_path / "sftp") as served:
         target = served.target
-        assert_fails(save(target, data), "FAILED_PRECONDITION", "backups are not at")
+        assert_fails(save(target, data), "DEADLINE_EXCEEDED", "backups are not at")
         shutil.copytree(template, served.directory, dirs_exist_ok=True)
         asyncio.run(restore(target, asyncio.run(save(target, data)).id, tmp_path / "restored"))
         assert described(tmp_path / "restored") == described(data)
@@ -189,7 +189,7 @@ def test_full_disks(template: Path, target: BackupTarget, data: Path, tmp_path: 
     with small_disk(tmp_path / "sftp/backups"), sftp_target(tmp_path / "sftp") as served:
         shutil.copytree(template, served.directory, dirs_exist_ok=True)
         for full in (BackupTarget(url=str(served.directory)), served.target):
-            assert_fails(save(full, data), "RESOURCE_EXHAUSTED", "target is full")
+            assert_fails(save(full, data), "OUT_OF_RANGE", "target is full")
         assert not list(served.directory.glob("volumes/data/snapshots/*"))
     saved = asyncio.run(save(target, data))
     with small_disk(tmp_path / "restored"), pytest.raises((RelayFailed, NoSpace), match="orch system df"):
@@ -249,7 +249,7 @@ def test_the_death_of_a_host(target: BackupTarget, data: Path, tmp_path: Path, m
 
     monkeypatch.setattr(defaults, "BACKUP_LOCK_WAIT_MS", 0)
     repository = ResticRepository(target, VOLUME)
-    asyncio.run(repository.keep_only(Retention()))
+    asyncio.run(repository.keep_only(Retention(), team="shop"))
     asyncio.run(repository.prune())
     assert asyncio.run(repository.backups()) == [newest]
     assert not list(locks.iterdir())
@@ -268,3 +268,18 @@ def test_whatever_was_saved_is_restored_or_reported(target: BackupTarget, data: 
     assert not list((restored / deep).iterdir())
     is_changed = (restored / "latin").readlink() != (data / "latin").readlink()
     assert any("symbolic links" in each for each in report.warnings) == is_changed
+
+
+@pytest.mark.long
+@both_versions
+def test_read_only_access(target: BackupTarget, data: Path, tmp_path: Path) -> None:
+    """It is enough for a restore. The test of writing notices it, and also an account that cannot delete."""
+    saved = asyncio.run(save(target, data))
+    shutil.copytree(target.url, tmp_path / "sftp/backups")
+    with sftp_target(tmp_path / "sftp") as served:
+        asyncio.run(ResticRepository(served.target, VOLUME).test_writing())
+        assert not list(served.directory.glob("volumes/data/locks/*"))
+    for options in ("-R", "-P remove"):
+        with sftp_target(tmp_path / "sftp", options=options) as served:
+            asyncio.run(restore(served.target, saved.id, tmp_path / options))
+            assert_fails(ResticRepository(served.target, VOLUME).test_writing(), "PERMISSION_DENIED")

@@ -54,7 +54,7 @@ def test_from_the_label_to_the_files(clean: Playground, docker: DockerCli, tmp_p
 
         target.rename(tmp_path / "unmounted")
         assert orch("backup", "run", "shop_data", ok=False).status
-        assert "shop_data has a failed backup" in orch("status", ok=False).stdout
+        assert "the state, volume shop_data, volume shop_logs-1" in orch("status", "shop", ok=False).stdout
         assert "failed" in orch("backup", "ls").stdout
         (tmp_path / "unmounted").rename(target)
         next(target.glob("volumes/shop_data/data/*/*")).unlink()

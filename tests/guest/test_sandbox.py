@@ -44,6 +44,16 @@ networks:
 secrets:
   token: {external: true}
 """
+DATABASE = """\
+services:
+  db:
+    image: box:1
+    init: true
+    command: [sh, -c, "while sleep 1; do date >>/data/log; done"]
+    volumes: [data:/data]
+volumes:
+  data: {x-orch: {backup: {cron: "@yearly", max_pause: 2m}}}
+"""
 
 
 def test_tasks_get_everything_under_systemd(tmp_path: Path, busybox: str) -> None:
@@ -63,6 +73,7 @@ def test_tasks_get_everything_under_systemd(tmp_path: Path, busybox: str) -> Non
             host.run("orch deploy --grant shop.yml")
             check_services(host)
             check_pod(host)
+            check_backups(host)
         finally:
             (tmp_path / "journal").write_text(host.run("journalctl", check=False))
 
@@ -94,6 +105,17 @@ def check_pod(host: Host) -> None:
         host.run(f"until pgrep -xf 'tunnel send' | grep -vqx {sender}; do sleep 1; done", timeout_s=LIMIT_S)
         _wait_for_text(host, "orch exec shop_app echo running", "running")
     assert "leak" not in host.run("orch logs --raw shop_outside")
+
+
+def check_backups(host: Host) -> None:
+    """The installer's restic and rsync save a volume whose task cgroup v2 freezes, and restore it with its owners."""
+    assert host.run("systemctl show --value --property OOMPolicy orchd") == "continue\n"
+    host.write("books.yml", DATABASE)
+    host.run("orch stack rm shop && orch backup target /srv/backups && orch deploy books.yml")
+    host.run("orch exec books_db sh -c 'echo paid >/data/order && chown 70:71 /data/order && chmod 2754 /data/order'")
+    assert "users frozen" in host.run("orch backup run")
+    host.run("orch exec books_db rm /data/order && orch backup check && orch volume restore books_data")
+    _wait_for_text(host, "orch exec books_db stat -c '%u:%g %a %s' /data/order", "70:71 2754 5")
 
 
 def _wait_for_text(host: Host, command: str, text: str) -> None:

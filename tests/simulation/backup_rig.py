@@ -54,6 +54,8 @@ class Rig:
         self.faults: dict[str | int, str] = {}
         #: What the nodes say about each listing.
         self.warning = ""
+        #: The steps for these repositories do not end, and advance by so many bytes a second.
+        self.endless: dict[str, int] = {}
 
     async def set_target(self, url: str = URL, key: str = "") -> Any:
         keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"} if url.startswith("s3:") else {}
@@ -99,6 +101,11 @@ class Rig:
             if call.step == BackupCall.STEP_SAVE_STATE:
                 yield RelayOutput(ready=True)
             await asyncio.sleep(1)
+            done_bytes = 0
+            while call.repositories and call.repositories[0].name in self.endless:
+                done_bytes += self.endless[call.repositories[0].name]
+                yield RelayOutput(image_transfer={"done_bytes": done_bytes})
+                await asyncio.sleep(1)
             if call.step == BackupCall.STEP_SAVE_STATE:
                 read_backup(io.BytesIO(state))
             if call.step == BackupCall.STEP_LIST and self.warning:

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from orch_manager.backups import operations
+from orch_manager.backups.target import _set_pause
 from orch_manager.observability.metrics import ObjectCollector
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import task_states
@@ -269,3 +270,81 @@ async def test_the_state_is_saved_when_a_long_migration_ends(rig: Rig) -> None:
     rig.cluster.agents[2].end_programs(task_states.COMPLETE)
     await asyncio.sleep(70)
     assert rig.record("state").last.id != before
+
+
+@with_target
+async def test_slow_backups_starve_no_others_and_end_only_when_stuck(rig: Rig) -> None:
+    """Other nodes get their turn, and the state does not wait for its images."""
+    other = database("logs", volume="shop_logs", on="node1")
+    await rig.protect(database(volume="shop_data", on="node2"), other)
+    rig.control._backups._operations._places = asyncio.Semaphore(1)
+    rig.endless = {DATA: 1, "images": 1}
+    rig.calls.clear()
+    with (
+        patch.multiple(defaults, BACKUP_TURN_MS=10_000, BACKUP_STALL_MS=10_000),
+        patch.object(operations, "local_images", return_value={"large": "web"}),
+        patch.object(ImageCopies, "bring", AsyncMock()),
+    ):
+        slow = asyncio.create_task(rig.run("shop_data"))
+        await asyncio.sleep(1)
+        waiting = asyncio.create_task(rig.run("shop_logs"))
+        await asyncio.sleep(5)
+        assert not rig.count(SAVE, "volumes/shop_logs")
+        await asyncio.sleep(40)
+        assert rig.count(SAVE, "volumes/shop_logs") == 1
+        assert rig.count(BackupCall.STEP_SAVE_STATE, "state") > 1
+        assert not await rig.troubled()
+        rig.endless = {DATA: 0}
+        assert "images" in await waiting
+        with pytest.raises(FailedPrecondition, match="stopped making progress"):
+            await asyncio.wait_for(slow, 60)
+
+
+@with_target
+async def test_read_only_credentials_are_only_enough_during_a_pause(rig: Rig) -> None:
+    """Not even --force resumes with them."""
+    await rig.protect()
+    rig.faults = dict.fromkeys((SAVE, BackupCall.STEP_TEST_WRITING), "PERMISSION_DENIED")
+    for command in (rig.set_target, rig.run):
+        with pytest.raises(FailedPrecondition, match="mend it"):
+            await command()
+    assert rig.record().failure.code == "PERMISSION_DENIED"
+    await rig.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
+    await rig.set_target()
+    with pytest.raises(FailedPrecondition, match="orch backup target"):
+        await rig.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
+
+
+@with_target
+async def test_a_resume_waits_until_the_other_cluster_has_missed_a_backup(rig: Rig) -> None:
+    """Right after a rehearsal's restore, production has not written anything new."""
+    await rig.protect()
+    await rig.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
+    with pytest.raises(FailedPrecondition, match="may still be running"):
+        await rig.control.ResumeBackups(ResumeBackupsRequest(), None)
+    assert not rig.count(BackupCall.STEP_TEST_WRITING, "state")
+    for state in rig.repositories["state"]:
+        state.time_unix_ms -= defaults.BACKUP_SILENCE_MS
+    assert (await rig.control.ResumeBackups(ResumeBackupsRequest(), None)).was_paused
+
+
+@with_target
+async def test_a_second_cluster_on_the_target_is_reported_and_stops_the_retention(rig: Rig) -> None:
+    """What a failed attempt has left is no sign of one."""
+    await rig.protect()
+    states = rig.repositories["state"]
+    rig.faults = {BackupCall.STEP_SAVE_STATE: "UNAVAILABLE"}
+    with pytest.raises(FailedPrecondition):
+        await rig.run()
+    rig.faults = {}
+    for name, troubled in (("ours", []), ("theirs", ["state"])):
+        states.append(SavedBackup(id=name, time_unix_ms=states[-1].time_unix_ms + 1))
+        await rig.run()
+        assert await rig.troubled() == troubled
+    assert "another cluster" in rig.record("state").damage.why
+    rig.calls.clear()
+    await rig.run()
+    assert not rig.count(FORGET)
+    await rig.check()
+    await rig.run()
+    assert (await rig.troubled(), rig.count(FORGET)) == ([], 1)

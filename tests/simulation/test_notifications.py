@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from orch_consensus.errors import DatastoreFull
+from orch_manager.backups.target import _set_pause
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Notifications
 from orch_proto.types_pb2 import OBJECT_KIND_NOTIFICATIONS
@@ -144,5 +145,24 @@ def test_urls_are_masked_and_no_call_returns_them() -> None:
             for url in masks:
                 await api.remove(url)
             assert not outside.cluster.store.all(Notifications)
+
+    run(scenario())
+
+
+@pytest.mark.promise
+def test_a_rehearsal_does_not_pass_for_production() -> None:
+    """Until backups are resumed, its messages are marked and it sends no heartbeats."""
+
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            await outside.cluster.store.update(lambda each: _set_pause(each, 1), reason="restore")
+            await outside.add(GOOD)
+            await outside.add(BAD, heartbeat=True)
+            await asyncio.sleep(62)
+            assert not outside.types(BAD)
+            await outside.cluster.manager.control._backups.target.resume(force=False)
+            await asyncio.sleep(100)
+            assert [each.title.startswith("[restored copy]") for each in outside.received[GOOD]] == [True, False]
+            assert outside.types(BAD)
 
     run(scenario())

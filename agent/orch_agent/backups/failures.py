@@ -54,7 +54,7 @@ NODE_FULL: Final = Fault(
     r" (FILE|/tmp/(cache|restic-)\S*): (no space left|disk quota)",
 )
 FULL: Final = Fault(
-    "RESOURCE_EXHAUSTED",
+    "OUT_OF_RANGE",
     "the backup target is full",
     "give it more space, then run: orch backup run",
     "no space left|quota ?exceeded|exceed.* quota|insufficient storage|storage ?full|minimum free d|cap exceeded",

@@ -73,7 +73,7 @@ class ResticRepository:
             return self
         if self.name != STATE and not await self._exists(STATE):
             advice = "mount it if it is a directory; if it was emptied, set it again with orch backup target"
-            raise RelayFailed("FAILED_PRECONDITION", f"the cluster's backups are not at {self._target.url}", advice)
+            raise RelayFailed(failures.UNREACHABLE.code, f"the cluster's backups are not at {self._target.url}", advice)
         if not create:
             raise ResticFailed(failures.NO_REPOSITORY)
         if is_directory(self._target):
@@ -84,6 +84,18 @@ class ResticRepository:
                 raise RelayFailed("FAILED_PRECONDITION", why, "mount a shared directory there on every node") from error
         await self._run(Command(["init"], writes=True))
         return self
+
+    async def test_writing(self) -> None:
+        """Checks that the credentials may create and delete a file, which is the lock of a harmless command."""
+        try:
+            warnings = await self._run(Command(["cat", "config"], writes=True))
+        except ResticFailed as error:
+            if error.fault is not failures.OTHER:  # servers word a refusal in many ways
+                raise
+            why = f"the backup target refuses to write or delete: {error.reason}"
+            raise RelayFailed(failures.DENIED.code, why, failures.DENIED.advice) from error
+        if warnings and failures.explain(warnings).fault is failures.DENIED:  # the lock could not be deleted
+            raise failures.explain(warnings)
 
     async def backups(self) -> list[SavedBackup]:
         """Returns the backups, oldest first."""
@@ -150,16 +162,15 @@ class ResticRepository:
 
     async def prune(self) -> None:
         """Deletes the data that no backup needs."""
-        await self._run(Command(["prune"], writes=True))
+        await self._run(Command(["prune"], writes=True, on_io=self._follow_reading))
 
     async def check(self) -> None:
         """Reads and verifies everything."""
-
-        def follow(read_bytes: int, _written_bytes: int) -> None:
-            self._progress.done_bytes = read_bytes
-
         # The cache starts empty, so it hides no damage.
-        await self._run(Command(["check", "--read-data", "--with-cache"], on_io=follow))
+        await self._run(Command(["check", "--read-data", "--with-cache"], on_io=self._follow_reading))
+
+    def _follow_reading(self, read_bytes: int, _written_bytes: int) -> None:
+        self._progress.done_bytes = read_bytes
 
     async def _exists(self, name: str) -> bool:
         """Needs no password, because restic asks for one only after it has found the repository."""

@@ -235,7 +235,8 @@ def _require_version(program: str) -> None:
     found = re.match(r"restic (\d+)\.(\d+)", output)
     if found is None or (int(found[1]), int(found[2])) < (0, 14):
         why = f"{program} is not restic 0.14 or later"
-        raise RelayFailed("FAILED_PRECONDITION", why, "install a later release there as /usr/local/bin/restic")
+        advice = "download a later one from https://restic.net, and install it on every node as /usr/local/bin/restic"
+        raise RelayFailed("FAILED_PRECONDITION", why, advice)
 
 
 def _launch(target: BackupTarget, repository: Repository, command: Command) -> launcher.Launch:

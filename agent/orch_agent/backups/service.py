@@ -100,6 +100,8 @@ class BackupCalls:
             case BackupCall.STEP_CHECK:
                 step.progress.phase = ImageTransfer.PHASE_VERIFYING
                 await step.repository.check()
+            case BackupCall.STEP_TEST_WRITING:
+                await step.repository.test_writing()
             case _:
                 raise RelayFailed("UNIMPLEMENTED", "this node does not support the step", "upgrade it")
         return []

@@ -181,7 +181,7 @@ async def _follow(arguments: argparse.Namespace, *, is_check: bool) -> int:
 
 
 def _configure_resume(parser: argparse.ArgumentParser) -> None:
-    text = "resume even if another cluster has written to the target since the restore"
+    text = "confirm that the cluster which last wrote to the target is gone for good"
     parser.add_argument("-f", "--force", action="store_true", help=text)
 
 

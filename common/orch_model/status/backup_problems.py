@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from shlex import quote
+from typing import Final
 
+from orch_model.backups.causes import TARGET_CAUSES
 from orch_model.backups.policies import record_name, slot_patterns
-from orch_model.backups.repositories import STATE, volume_of
+from orch_model.backups.repositories import STATE, subject_of, volume_of
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
 from orch_proto.backups_pb2 import BackupRecord
+
+#: The key of the one problem for all backups that fail because of the target.
+BROKEN_TARGET: Final = "cluster/backups/target"
+_NAMED: Final = 8
 
 
 def is_overdue(record: BackupRecord, now_ms: int) -> bool:
@@ -27,12 +33,13 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             Severity.WARNING,
             "cluster",
             "backups",
-            "are paused, and so are the schedules of jobs",
+            "are paused, and so are the schedules of jobs and heartbeats to monitors",
             "the cluster was restored or given a target with backups, and another cluster may still use that target",
             "In a rehearsal, leave them paused. If this cluster replaces the other one, resume them.",
             "orch backup resume",
             since_unix_ms=paused_since_ms,
         )
+    blocked = []
     for record in snapshot.info.troubled_backups:
         if record.HasField("damage"):
             yield replace(
@@ -43,8 +50,32 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
                 advice=sentence(record.damage.advice or "repair the repository, and check it again"),
                 since_unix_ms=record.damage.since_unix_ms,
             )
-        if not paused_since_ms and (record.HasField("failure") or is_overdue(record, snapshot.now_unix_ms)):
+        if paused_since_ms:
+            continue
+        if record.failure.code in TARGET_CAUSES:
+            blocked.append(record)
+        elif record.HasField("failure") or is_overdue(record, snapshot.now_unix_ms):
             yield _missed(snapshot, record)
+    if blocked:
+        yield _broken_target(blocked)
+
+
+def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
+    names = ", ".join(subject_of(record.id) for record in records[:_NAMED])
+    if len(records) > _NAMED:
+        names += f" and {len(records) - _NAMED} more"
+    latest = max(records, key=lambda record: record.meta.updated_at_unix_ms).failure
+    return ClusterProblem(
+        BROKEN_TARGET,
+        Severity.WARNING,
+        "cluster",
+        "backup target",
+        f"has failed for {names}",
+        latest.why,
+        sentence(latest.advice),
+        "orch backup run",
+        since_unix_ms=min(record.failure.since_unix_ms for record in records),
+    )
 
 
 def _missed(snapshot: Snapshot, record: BackupRecord) -> ClusterProblem:

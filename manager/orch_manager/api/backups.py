@@ -17,6 +17,7 @@ from orch_manager.backups.operations import BackupOperations, warning_of
 from orch_manager.backups.runner import BackupRunner
 from orch_manager.backups.steps import BackupSteps
 from orch_manager.backups.target import TargetChanges
+from orch_manager.clock import Clock
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
@@ -68,13 +69,15 @@ class _Outputs:
 class BackupApi:
     """Serves the calls about backups on the leader."""
 
-    def __init__(self, store: Store, steps: BackupSteps, operations: BackupOperations, runner: BackupRunner) -> None:
+    def __init__(
+        self, store: Store, steps: BackupSteps, operations: BackupOperations, runner: BackupRunner, clock: Clock
+    ) -> None:
         self._store = store
         self._steps = steps
         self._operations = operations
         self._runner = runner
         self._slots = FairSlots(defaults.BACKUP_COMMANDS)
-        self.target = TargetChanges(store, steps)
+        self.target = TargetChanges(store, steps, clock)
 
     async def list_backups(self, repository: str) -> ListBackupsResponse:
         """Returns the records that the caller may see, or one repository's record and backups."""

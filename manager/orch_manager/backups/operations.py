@@ -15,13 +15,14 @@ from weakref import WeakValueDictionary
 from orch_manager.backups import records, schedule
 from orch_manager.backups.groups import Group, group_of
 from orch_manager.backups.records import record_of
-from orch_manager.backups.steps import BackupSteps, Cause, Reporter, StepFailed, backup_call
+from orch_manager.backups.steps import BackupSteps, Reporter, StepFailed, backup_call
 from orch_manager.clock import Clock
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.releases.local_images import local_images
 from orch_manager.state.backups import policy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_model.backups.causes import Cause
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupRecord, BackupSettings, Retention, SavedBackup
@@ -64,6 +65,8 @@ class BackupOperations:
         self._checking = asyncio.Lock()
         #: When the state first changed after its last backup began, or 0.
         self.state_changed_at_ms = 0
+        #: What the target had after the last backup of the state. Empty if that failed, or was another leader's.
+        self.known_states: Sequence[SavedBackup] = ()
 
     # ---- volumes -------------------------------------------------------------------------------------
 
@@ -78,7 +81,7 @@ class BackupOperations:
         what = f"cannot back up volume {', '.join(group.generations)}"
         names = group.repositories
         replaced = FailedPrecondition(what, "a move or a restore is replacing its copy", "try again after that")
-        async with self._locked(*names, group.node_id), self._places, self._attempt(what, names) as settings:
+        async with self._locked(*names, group.node_id), self._place(), self._attempt(what, names) as settings:
             now_ms = self._clock.unix_ms()
             if only_if_due and not any(schedule.is_due(record_of(self._store, name), now_ms) for name in names):
                 return
@@ -95,6 +98,17 @@ class BackupOperations:
             for name in names:
                 await self._forget(settings, name, group.node_id, report, keep=schedule.retention(group.policies))
 
+    @asynccontextmanager
+    async def _place(self) -> AsyncIterator[None]:
+        """Waits until few enough nodes are saving. A long backup soon stops counting, so that it starves no other."""
+        await self._places.acquire()
+        turn = asyncio.create_task(asyncio.sleep(defaults.BACKUP_TURN_MS / 1000), name="backup-turn")
+        turn.add_done_callback(lambda _: self._places.release())
+        try:
+            yield
+        finally:
+            turn.cancel()
+
     async def _discard(self, what: str, settings: BackupSettings, saved: Sequence[SavedBackup]) -> None:
         """Forgets backups whose directories may have been replaced while they were read."""
         for backup in saved:
@@ -106,40 +120,62 @@ class BackupOperations:
 
     async def save_state(self, report: Reporter) -> None:
         """Saves the images that no registry has, and then the state. That is worth having even if an image fails."""
+        async with self._locked(STATE):
+            self.state_changed_at_ms = 0
+            images, state = await self._read_state()
+            saving_images = asyncio.create_task(self._save_images(images, report), name="backup-images")
+            try:
+                await asyncio.wait([saving_images], timeout=defaults.BACKUP_TURN_MS / 1000)
+                settings, states = await self._save_state(images, state, report)
+                while not saving_images.done():  # large images can take hours, and the state keeps changing
+                    await asyncio.wait([saving_images], timeout=defaults.BACKUP_TURN_MS / 1000)
+                    images, state = await self._read_state()
+                    settings, states = await self._save_state(images, state, report)
+            finally:
+                saving_images.cancel()
+                await asyncio.gather(saving_images, return_exceptions=True)
+            needed = set(images).union(*(each.image_ids for each in states))
+            unneeded = [backup.id for backup in saving_images.result() if needed.isdisjoint(backup.image_ids)]
+            if states and unneeded and schedule.is_prune_due(record_of(self._store, IMAGES), self._clock.unix_ms()):
+                async with self._locked(IMAGES):
+                    await self._forget(settings, IMAGES, self._steps.own_node_id, report, backup_ids=unneeded)
+
+    async def _read_state(self) -> tuple[dict[str, str], bytes]:
+        """Returns the images that the state needs, and its file."""
+        images = await self._needed_images()
+        file = io.BytesIO()
+        async for part in self._state_parts():
+            write_part(file, part)
+        images |= await self._needed_images()  # a deploy may have come just before the snapshot
+        return images, file.getvalue()
+
+    async def _save_state(
+        self, image_ids: Iterable[str], state: bytes, report: Reporter
+    ) -> tuple[BackupSettings, list[SavedBackup]]:
+        """Returns the target that was used, and the result of `_forget`."""
         what = "cannot back up the cluster's state"
         node_id = self._steps.own_node_id
-        async with self._locked(IMAGES, STATE):
-            self.state_changed_at_ms = 0
-            images = await self._needed_images()
-            file = io.BytesIO()
-            async for part in self._state_parts():
-                write_part(file, part)
-            images |= await self._needed_images()  # a deploy may have come just before the snapshot
-            image_backups: list[SavedBackup] = []
-            image_failure = None
+        known, self.known_states = self.known_states, ()
+        async with self._attempt(what, [STATE]) as settings:
+            call = backup_call(settings, BackupCall.STEP_SAVE_STATE, STATE)
+            call.description.image_ids.extend(sorted(image_ids))
             try:
-                image_backups = await self._save_images(images, report)
+                saved = await self._save(what, node_id, call, report, state)
             except StepFailed as error:
-                image_failure = error
-            async with self._attempt(what, [STATE]) as settings:
-                call = backup_call(settings, BackupCall.STEP_SAVE_STATE, STATE)
-                call.description.image_ids.extend(sorted(images))
-                try:
-                    saved = await self._save(what, node_id, call, report, file.getvalue())
-                except StepFailed as error:
-                    if error.cause in (Cause.MISSING, Cause.DAMAGED):  # only that command creates this repository
-                        advice = f"{error.advice}; if `state` is gone from the target, repeat orch backup target URL"
-                        raise StepFailed(what, error.why, advice) from error
-                    raise
-            await self._record(what, settings, saved, report)
-            keep = schedule.retention([schedule.STATE_POLICY])
-            if states := await self._forget(settings, STATE, node_id, report, keep=keep):
-                needed = set(images).union(*(state.image_ids for state in states))
-                unneeded = [backup.id for backup in image_backups if needed.isdisjoint(backup.image_ids)]
-                if unneeded and schedule.is_prune_due(record_of(self._store, IMAGES), self._clock.unix_ms()):
-                    await self._forget(settings, IMAGES, node_id, report, backup_ids=unneeded)
-            if image_failure is not None:
-                raise image_failure
+                if error.cause in (Cause.MISSING, Cause.DAMAGED):  # only that command creates this repository
+                    advice = f"{error.advice}; if `state` is gone from the target, repeat orch backup target URL"
+                    cause = Cause.UNREACHABLE if error.cause is Cause.MISSING else error.cause
+                    raise StepFailed(what, error.why, advice, cause) from error
+                raise
+        previous = record_of(self._store, STATE).last
+        await self._record(what, settings, saved, report)
+        states = await self._forget(settings, STATE, node_id, report, keep=schedule.retention([schedule.STATE_POLICY]))
+        if _has_other_writer(previous, [*known, *saved], states):
+            why = "another cluster writes to the same target, so a restore may bring back that cluster's data"
+            advice = "erase one cluster or give it another target, then run: orch backup run && orch backup check"
+            await records.write(self._store, what, settings, partial(_set_damage, STATE, StepFailed(what, why, advice)))
+        self.known_states = states
+        return settings, states
 
     async def _needed_images(self) -> dict[str, str]:
         """Returns the name of each image, by ID."""
@@ -150,7 +186,7 @@ class BackupOperations:
         what = "cannot back up the images"
         if not images and self._store.get(BackupRecord, IMAGES) is None:
             return []
-        async with self._attempt(what, [IMAGES]) as settings:
+        async with self._locked(IMAGES), self._attempt(what, [IMAGES]) as settings:
             backups = await self._steps.list_backups(what, settings, IMAGES)
             present = {image_id for backup in backups for image_id in backup.image_ids}
             failures = []
@@ -160,7 +196,8 @@ class BackupOperations:
                     report(RelayOutput(saved=backups[-1]))
                 except OrchError as error:
                     advice = error.advice or "build or load the image again, and then run: orch backup run"
-                    failures.append(StepFailed(what, f"{images[image_id]}: {error.why or error.what}", advice))
+                    cause = error.cause if isinstance(error, StepFailed) else Cause.OTHER
+                    failures.append(StepFailed(what, f"{images[image_id]}: {error.why or error.what}", advice, cause))
             if failures:
                 raise failures[0]
 
@@ -234,7 +271,7 @@ class BackupOperations:
 
     @asynccontextmanager
     async def _locked(self, *names: str) -> AsyncIterator[None]:
-        """Holds some locks. All callers name the repositories in sorted order, and a node last."""
+        """Holds some locks. All callers take the state before the images, volumes in sorted order, and a node last."""
         async with AsyncExitStack() as stack:
             for name in names:
                 await stack.enter_async_context(self._locks.setdefault(name, asyncio.Lock()))
@@ -292,7 +329,8 @@ class BackupOperations:
         """Applies the retention, and returns the backups that are left. Returns none if it was not applied."""
         what = f"cannot remove old backups of {subject_of(repository)}"
         record = record_of(self._store, repository)
-        if record.HasField("damage"):  # an old backup may be the only sound one
+        # An old backup may be the only sound one. Another cluster's writes are on the state's record, but affect all.
+        if record.HasField("damage") or record_of(self._store, STATE).HasField("damage"):
             return []
         call = backup_call(settings, BackupCall.STEP_FORGET, repository)
         prune = schedule.is_prune_due(record, self._clock.unix_ms())
@@ -314,9 +352,19 @@ def warning_of(error: OrchError) -> str:
     return f"{error.what}: {error.why}; {error.advice}".rstrip(":; ")
 
 
+def _has_other_writer(previous: SavedBackup, known: Sequence[SavedBackup], states: Sequence[SavedBackup]) -> bool:
+    """Returns whether an unknown state has appeared since the previous one, as after a wrongly forced resume."""
+    known_ids = {state.id for state in known}
+    if previous.id not in known_ids:  # an interrupted attempt of this cluster may have left one
+        return False
+    # The node of a deposed leader may have finished an earlier one.
+    return any(state.id not in known_ids and state.time_unix_ms > previous.time_unix_ms for state in states)
+
+
 def _set_failure(repositories: Sequence[str], error: StepFailed, transaction: Transaction) -> None:
     for name in repositories:
         record = schedule.failed(record_of(transaction, name), error.why, error.advice, transaction.now_unix_ms)
+        record.failure.code = error.cause
         records.put(transaction, record)
 
 
@@ -325,6 +373,7 @@ def _set_retention_failure(repository: str, error: StepFailed, transaction: Tran
     record = record_of(transaction, repository)
     why = f"it was saved, but old backups cannot be removed: {error.why}"
     record.failure.CopyFrom(schedule.continued(record.failure, why, error.advice, transaction.now_unix_ms))
+    record.failure.code = error.cause
     record.due_at_unix_ms = record.due_at_unix_ms or record_of(transaction, STATE).due_at_unix_ms
     records.put(transaction, record)
 

@@ -71,6 +71,7 @@ class BackupRunner:
     async def run(self) -> None:
         """Runs until cancelled. Without a target, it only waits for one."""
         self._is_running = True
+        self._operations.known_states = ()
         try:
             with closing(self._store.signal(BackupSettings)) as signal:
                 while settings_of(self._store) is None:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from enum import Enum
 from typing import Final
 
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import node_name
 from orch_manager.store.tables import StoreReader
+from orch_model.backups.causes import Cause
 from orch_model.backups.repositories import unlocked
 from orch_model.compatibility import BACKUPS_PROTOCOL_VERSION, UPGRADE_ADVICE, is_older_than
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupSettings, SavedBackup
-from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
+from orch_proto.node_pb2 import CallError, ImageTransfer, RelayCall, RelayInput, RelayOutput
 from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import FailedPrecondition, ResourceExhausted, Unavailable, from_call_error
 
@@ -24,15 +24,6 @@ _FRAME_BYTES: Final = 64 * 1024
 _CHECK_NODE: Final = "check that orchd is running there: orch node ls"
 #: Receives progress, results and warnings. It must not block.
 Reporter = Callable[[RelayOutput], None]
-
-
-class Cause(Enum):
-    """The failures that the leader tells apart, by the codes that `BackupCall` lists."""
-
-    MISSING = "NOT_FOUND"
-    WRONG_KEY = "UNAUTHENTICATED"
-    DAMAGED = "DATA_LOSS"
-    OTHER = ""
 
 
 class StepFailed(FailedPrecondition):
@@ -120,21 +111,27 @@ class BackupSteps:
         except (Unavailable, ResourceExhausted) as error:
             raise StepFailed(what, f"cannot reach node {name}: {error.why}", error.advice) from error
         except TimeoutError as error:
-            raise StepFailed(what, f"node {name} has stopped answering", "check its disk and its log") from error
+            raise StepFailed(what, f"node {name} has stopped making progress", "check its disk and its log") from error
         if last.HasField("result"):
             return list(last.result.backups)
         raise _failure(what, name, last.error)
 
 
 async def _follow(relay: Relay, report: Reporter, data: bytes) -> RelayOutput:
-    """Returns a call's last output."""
+    """Returns a call's last output. Raises `TimeoutError` if the node is silent, or only repeats itself."""
     silence_s = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
     output = RelayOutput()
+    progress = ImageTransfer()
+    loop = asyncio.get_running_loop()
+    progressed_at_s = loop.time()
     upload: asyncio.Task[None] | None = None
     try:
         async with asyncio.timeout(silence_s) as limit:
             async for output in relay.outputs():
-                limit.reschedule(asyncio.get_running_loop().time() + silence_s)
+                if output.image_transfer != progress:
+                    progress, progressed_at_s = output.image_transfer, loop.time()
+                deadline_s = min(loop.time() + silence_s, progressed_at_s + defaults.BACKUP_STALL_MS / 1000)
+                limit.reschedule(deadline_s)
                 if output.ready and upload is None:
                     upload = asyncio.create_task(_upload(relay, data), name="backup-upload")
                 elif output.WhichOneof("output") in ("image_transfer", "warning"):

@@ -12,7 +12,8 @@ from functools import partial
 from typing import Final
 
 from orch_manager.backups import records
-from orch_manager.backups.steps import BackupSteps, Cause, StepFailed, backup_call, require_backup_support
+from orch_manager.backups.steps import BackupSteps, StepFailed, backup_call, require_backup_support
+from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
 from orch_manager.state.backups import settings_of, volumes_of_record
 from orch_manager.state.queries import name_of
@@ -20,9 +21,11 @@ from orch_manager.state.volume_copies import node_name
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.backups.causes import Cause
 from orch_model.backups.policies import record_name
 from orch_model.backups.repositories import STATE
 from orch_model.backups.targets import is_directory, target_problem
+from orch_model.status.problem import duration
 from orch_proto import defaults
 from orch_proto.backups_pb2 import (
     BackupCall,
@@ -39,6 +42,7 @@ from orch_support.cancellation import TaskGroup
 _SETTINGS_ID: Final = "backups"
 _SET: Final = "cannot set the backup target"
 _REMOVE: Final = "cannot remove the backup target"
+_RESUME: Final = "cannot resume backups"
 _NODES_AT_ONCE: Final = 32
 _NAMED: Final = 5
 
@@ -46,9 +50,10 @@ _NAMED: Final = 5
 class TargetChanges:
     """The handler for changes to the target. Its methods raise `OrchError`, and then have changed nothing."""
 
-    def __init__(self, store: Store, steps: BackupSteps) -> None:
+    def __init__(self, store: Store, steps: BackupSteps, clock: Clock) -> None:
         self._store = store
         self._steps = steps
+        self._clock = clock
         self._lock = asyncio.Lock()
 
     async def set(self, request: SetBackupTargetRequest) -> BackupTargetResponse:
@@ -62,19 +67,21 @@ class TargetChanges:
 
     async def resume(self, *, force: bool) -> bool:
         """Ends the pause, and returns whether there was one."""
-        what = "cannot resume backups"
         async with self._lock:
             since_ms = cluster_of(self._store).backups_paused_since_unix_ms
             settings = settings_of(self._store)
             if not since_ms:
                 return False
-            if settings is not None and not force:
-                states = await self._steps.list_backups(what, settings, STATE)
-                if any(state.time_unix_ms > since_ms for state in states):
-                    why = "another cluster has written to the target since the pause began"
-                    advice = "give this cluster its own with orch backup target, or add --force if the other is gone"
-                    raise FailedPrecondition(what, why, advice)
-            with translate_errors(what):
+            if settings is not None:
+                try:
+                    if not force:
+                        states = await self._steps.list_backups(_RESUME, settings, STATE)
+                        _require_unused(states, since_ms, self._clock.unix_ms())
+                    await self._test_writing(_RESUME, settings)
+                except StepFailed as error:
+                    advice = f"{error.advice}; orch backup target URL changes the target or its credentials"
+                    raise FailedPrecondition(_RESUME, error.why, advice) from error
+            with translate_errors(_RESUME):
                 await self._store.update(partial(_set_pause, since_ms=0), reason="resume backups")
             return True
 
@@ -96,6 +103,8 @@ class TargetChanges:
             await _on_each(others, partial(self._test_access, settings))
         if states is None:
             await self._steps.run(_SET, self._steps.own_node_id, backup_call(settings, BackupCall.STEP_CREATE, STATE))
+        elif not _will_be_paused(self._store, settings, states):  # otherwise `resume` tests that
+            await self._test_writing(_SET, settings)
         with translate_errors(_SET):
             await self._store.update(partial(_store_target, settings, states or []), reason="set the backup target")
         if cluster_of(self._store).backups_paused_since_unix_ms:
@@ -116,6 +125,9 @@ class TargetChanges:
                 advice = "give their key with --key-file, or choose an empty directory or another path in the bucket"
                 raise FailedPrecondition(_SET, "it has backups with another recovery key", advice) from error
             raise
+
+    async def _test_writing(self, what: str, settings: BackupSettings) -> None:
+        await self._steps.run(what, self._steps.own_node_id, backup_call(settings, BackupCall.STEP_TEST_WRITING, STATE))
 
     async def _test_access(self, settings: BackupSettings, node_id: str) -> None:
         """Checks that a node reaches the target. A worker must not get the key, so it tries a wrong one."""
@@ -147,6 +159,17 @@ class TargetChanges:
         finally:
             with suppress(StepFailed):  # an empty file does no harm
                 await self._steps.run(_SET, own_id, call(step=BackupCall.STEP_REMOVE_MARKER))
+
+
+def _require_unused(states: Sequence[SavedBackup], paused_since_ms: int, now_ms: int) -> None:
+    """Refuses a target until its other cluster has missed a backup. Nothing else shows that it is gone."""
+    newest_ms = max((state.time_unix_ms for state in states), default=0)
+    advice = "in a rehearsal, leave them paused; if the other cluster is gone for good, add --force"
+    if newest_ms > paused_since_ms:
+        raise FailedPrecondition(_RESUME, "another cluster has written to the target since the pause began", advice)
+    if now_ms - newest_ms < defaults.BACKUP_SILENCE_MS:
+        why = f"the cluster that wrote to the target {duration(now_ms - newest_ms)} ago may still be running"
+        raise FailedPrecondition(_RESUME, f"{why}, and this one would spoil its backups", advice)
 
 
 def _new_key(cluster: Cluster, url: str) -> str:
@@ -183,12 +206,22 @@ async def _on_each(node_ids: Sequence[str], test: Callable[[str], Awaitable[None
         raise errors.exceptions[0] from None
 
 
+def _is_continued(reader: StoreReader, settings: BackupSettings, states: Sequence[SavedBackup]) -> bool:
+    """Returns whether a target has this cluster's backups. They may have been copied to another address."""
+    old = settings_of(reader)
+    has_last_state = records.record_of(reader, STATE).last.id in {state.id for state in states}
+    has_same_url = old is not None and old.target.url == settings.target.url
+    return has_last_state or (has_same_url and bool(states))
+
+
+def _will_be_paused(reader: StoreReader, settings: BackupSettings, states: Sequence[SavedBackup]) -> bool:
+    is_paused = bool(cluster_of(reader).backups_paused_since_unix_ms)
+    return is_paused or (bool(states) and not _is_continued(reader, settings, states))
+
+
 def _store_target(settings: BackupSettings, states: Sequence[SavedBackup], transaction: Transaction) -> None:
     old = settings_of(transaction)
-    # The repositories may have been copied to another address.
-    has_last_state = records.record_of(transaction, STATE).last.id in {state.id for state in states}
-    has_same_url = old is not None and old.target.url == settings.target.url
-    is_continued = has_last_state or (has_same_url and bool(states))
+    is_continued = _is_continued(transaction, settings, states)
     if old is None:
         transaction.create(settings)
     elif (old.target, old.recovery_key) != (settings.target, settings.recovery_key):

@@ -63,6 +63,17 @@ def trial_message(cluster: Cluster, author: str, now_ms: int) -> Notification:
     return _message(cluster, "test message", lines, "info", now_ms)
 
 
+def marked_as_restored(message: Notification) -> Notification:
+    """Returns a message that nobody takes for production's. A rehearsal has the same name and destinations."""
+    note = "This is from a restored cluster, which may be a rehearsal. The mark stays until: orch backup resume"
+    return Notification(
+        title=f"[restored copy] {message.title}",
+        body=f"{note}\n\n{message.body}",
+        type=message.type,
+        created_at_unix_ms=message.created_at_unix_ms,
+    )
+
+
 def _message(cluster: Cluster, title: str, lines: Sequence[str], kind: str, now_ms: int) -> Notification:
     name = cluster.spec.annotations.name
     name = cluster.id[:12] if name in ("", "default") else name

@@ -15,10 +15,11 @@ from orch_manager.events.reader import EventReader
 from orch_manager.notifications.decisions import Timers, decide
 from orch_manager.notifications.delivery import run_sender
 from orch_manager.notifications.finder import ProblemFinder
-from orch_manager.notifications.messages import messages_for, trial_message
+from orch_manager.notifications.messages import marked_as_restored, messages_for, trial_message
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
+from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, ClusterInfoResponse, EventsRequest
@@ -181,7 +182,7 @@ class Notifier:
         """Sends one heartbeat if the cluster works, and returns when the next one is due."""
         due_s = self._clock.monotonic_s() + defaults.NOTIFY_HEARTBEAT_MS / 1000 - _PERIOD_S
         works = await self._is_current() and self._store.engine.status().problem is None
-        if not works:
+        if not works or self._may_be_rehearsal():  # its heartbeats would hide an outage of production
             await asyncio.sleep(_FIRST_RETRY_S)
             return
         if not await self._attempt(destination, Notification()):
@@ -192,6 +193,8 @@ class Notifier:
     async def _attempt(self, destination: Destination, message: Notification) -> bool:
         if (url := self.stored().urls.get(destination.id)) is None:
             return False
+        if self._may_be_rehearsal():
+            message = marked_as_restored(message)
         error = await self.run_sender("heartbeat" if destination.heartbeat else "send", url, message)
         self.record.deliveries[destination.id].CopyFrom(Delivery(at_unix_ms=self._clock.unix_ms(), error=error))
         self.record = deepcopy(self.record)  # a message never frees the memory of its old values
@@ -201,6 +204,9 @@ class Notifier:
         elif not destination.heartbeat:
             _log.info("notify.sent", destination=destination.name, title=message.title)
         return not error
+
+    def _may_be_rehearsal(self) -> bool:
+        return bool(cluster_of(self._store).backups_paused_since_unix_ms)
 
     async def _is_current(self) -> bool:
         """Returns whether a quorum answers. A leader that is cut off must leave the messages to its successor."""

@@ -250,7 +250,7 @@ class Manager:
             destinations=DestinationApi(self.store, self.notifier, self._ids),
             traffic=self.registry.traffic,
             issuer=self.issuer,
-            backups=BackupApi(self.store, backup_steps, backup_operations, backup_runner),
+            backups=BackupApi(self.store, backup_steps, backup_operations, backup_runner, self._clock),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)

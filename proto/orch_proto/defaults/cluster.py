@@ -316,6 +316,15 @@ BACKUP_FUTURE_MS: Final = _group.add(
 BACKUPS_AT_ONCE: Final = _group.add(
     "nodes that save volumes at once", 4, "count", "limit", "they share the target's bandwidth"
 )
+BACKUP_TURN_MS: Final = _group.add(
+    "time for which a backup holds up other nodes or the state", 600_000, "ms", "limit", "it then goes on beside them"
+)
+BACKUP_STALL_MS: Final = _group.add(
+    "step of a backup without progress", 3_600_000, "ms", "limit", "listing millions of files shows none"
+)
+BACKUP_SILENCE_MS: Final = _group.add(
+    "silence after which a target's other cluster counts as gone", 5_400_000, "ms", "limit", "it saves its state hourly"
+)
 BACKUP_COMMANDS: Final = _group.add(
     "backup commands in progress", 16, "count", "limit", "they go on without their clients"
 )

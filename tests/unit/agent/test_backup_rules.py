@@ -124,3 +124,21 @@ def test_an_earlier_state_can_be_chosen(monkeypatch: pytest.MonkeyPatch) -> None
         asyncio.run(read_newest_state(DIRECTORY, "key"))
     assert "--at 1970-01-01T00:00:01Z" in raised.value.advice
     assert asyncio.run(read_newest_state(DIRECTORY, "key", 1000))[0] == backups[0]
+
+
+def test_a_later_restic_takes_the_place_of_one_that_is_too_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The advice for Ubuntu 22.04 works without a restart of orchd."""
+
+    def install(version: str) -> str:
+        program = tmp_path / version / "restic"
+        program.parent.mkdir()
+        program.write_text(f"#!/bin/sh\necho restic {version} compiled with go1.18.1 on linux/amd64\n")
+        program.chmod(0o755)
+        monkeypatch.setenv("PATH", str(program.parent), prepend=":")
+        return str(program)
+
+    install("0.12.1")
+    with pytest.raises(RelayFailed, match="/usr/local/bin/restic"):
+        restic._launch(DIRECTORY, STATE, restic.Command(["init"]))
+    later = install("0.18.0")
+    assert restic._launch(DIRECTORY, STATE, restic.Command(["init"])).command[0] == later

@@ -29,3 +29,15 @@ def test_a_pause_explains_missing_backups_but_not_damage() -> None:
     record.damage.why = "a pack is missing"
     damage, _ = find_problems(snapshot)
     assert (damage.severity, damage.command) == (Severity.CRITICAL, "orch backup check")
+
+
+def test_a_broken_target_is_one_problem() -> None:
+    """Its key stays while more backups fail, so it is announced once. It hides no failure with another cause."""
+    snapshot = healthy()
+    failure = {"why": "the target is full", "advice": "free some space", "code": "OUT_OF_RANGE"}
+    snapshot.info.troubled_backups.add(id="state", failure=failure)
+    key = only(snapshot).key
+    snapshot.info.troubled_backups.add(id="volumes/data", failure=failure, overdue_at_unix_ms=NOW)
+    assert (only(snapshot).key, only(snapshot).summary) == (key, "has failed for the state, volume data")
+    snapshot.info.troubled_backups.add(id="volumes/logs", failure={"why": "the node is full"})
+    assert [each.name for each in find_problems(snapshot)] == ["backup target", "logs"]

@@ -88,7 +88,10 @@ def _confine(group: tuple[Directories, ...]) -> None:
     private_root.enter(writable=attributes, readable=[Path(path) for path in PROGRAM_FILES], hidden=())
     for path, added in attributes.items():
         tree = os.open(path, os.O_PATH | os.O_CLOEXEC)
-        mounts.set_mount_attributes(tree, added | mounts.MOUNT_ATTR_NOSYMFOLLOW, recursive=True, name=str(path))
+        try:
+            mounts.set_mount_attributes(tree, added | mounts.MOUNT_ATTR_NOSYMFOLLOW, recursive=True, name=str(path))
+        except KernelError as error:
+            raise VolumeError(f"cannot confine rsync: {error}", "run Linux 5.14 or later on the node") from error
         os.close(tree)
     process.unshare(process.CLONE_NEWNET)
     process.keep_only_capabilities(capability_mask(_CAPABILITIES))

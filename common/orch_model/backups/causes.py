@@ -1,0 +1,22 @@
+"""Why a step of a backup has failed."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+
+class Cause(StrEnum):
+    """The failures that are told apart, by the codes that `BackupCall` lists."""
+
+    DENIED = "PERMISSION_DENIED"
+    UNREACHABLE = "DEADLINE_EXCEEDED"
+    TARGET_FULL = "OUT_OF_RANGE"
+    MISSING = "NOT_FOUND"
+    WRONG_KEY = "UNAUTHENTICATED"
+    DAMAGED = "DATA_LOSS"
+    OTHER = ""
+
+
+#: These are faults of the whole target, and not of one repository.
+TARGET_CAUSES: Final = (Cause.DENIED, Cause.UNREACHABLE, Cause.TARGET_FULL)
