@@ -14,10 +14,12 @@ from orch_manager.clock import Clock
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.permits import NodePermits
-from orch_manager.releases.local_images import local_images
+from orch_manager.releases.local_images import changes_local_images, local_images
 from orch_manager.state.image_sources import sources_first
 from orch_manager.state.task_states import unschedulable_reason
+from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
+from orch_manager.store.watch import Resync
 from orch_model.compatibility import is_newer
 from orch_proto import defaults
 from orch_proto.control_pb2 import UncopiedImage
@@ -49,6 +51,8 @@ class ImageCopies:
         self._broker = broker
         self._permits = permits
         self._clock = clock
+        #: The result of `local_images`, unless it has to be read again.
+        self._names: dict[str, str] | None = None
         #: By image ID: the IDs of the nodes that had it, and when to ask again.
         self._holders: dict[str, set[str]] = {}
         self._due_s: dict[str, float] = {}
@@ -61,18 +65,21 @@ class ImageCopies:
     async def run(self) -> None:
         """Checks the images after each change to services or nodes. Runs while this manager leads."""
         signal = self._store.signal(Service, Stack, Node)
+        changes = self._store.watch(Service, Stack)
+        self._names = None
         try:
             while not signal.closed:
                 await asyncio.sleep(_SETTLE_S)
                 signal.take()
                 try:
-                    await self._check_all()
+                    await self._check_all(changes.drain())
                 except Exception as error:  # an image must not stop the leader
                     _log.exception("image.check_failed", error)
                 now_s = self._clock.monotonic_s()
                 await signal.wait(min((due_s - now_s for due_s in self._due_s.values()), default=None))
         finally:
             signal.close()
+            changes.close()
             for image_id in list(self._due_s):
                 self._forget(image_id)
 
@@ -86,10 +93,16 @@ class ImageCopies:
         if result.image_inspect.image.id != image_id:
             await self._fetch(node_id, image_id, name)
 
-    async def _check_all(self) -> None:
-        names: dict[str, str] = {}
+    def _updated_names(self, names: dict[str, str] | None, events: Sequence[Event | Resync]) -> dict[str, str]:
+        if names is None or any(isinstance(each, Resync) or changes_local_images(each) for each in events):
+            return local_images(self._store)
+        return names
+
+    async def _check_all(self, events: Sequence[Event | Resync]) -> None:
+        earlier, self._names = self._names, None
         if len(self._store.all(Node)) >= _COPIES:
-            names = await self._store.read_in_thread("", partial(local_images, self._store))
+            self._names = await self._store.read_in_thread("", partial(self._updated_names, earlier, events))
+        names = self._names or {}
         for image_id in self._due_s.keys() - names.keys():
             self._forget(image_id)
         if not names:

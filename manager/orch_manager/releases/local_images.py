@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 from orch_manager.releases.stack_versions import last_that_ran, rollback_target
 from orch_manager.state import queries
+from orch_manager.store.changes import Event
+from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
+from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import can_roll_back
-from orch_proto.objects_pb2 import Stack
+from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec
 
 #: An image from a registry is pinned by its name and digest instead.
@@ -21,23 +25,31 @@ _IMAGE_ID: Final = re.compile(r"sha256:[0-9a-f]{64}")
 def local_images(reader: StoreReader) -> dict[str, str]:
     """Returns the names of the built or loaded images that services or their next rollback need, by image ID.
 
-    The images of the latest revisions come first. A name may have been given to another image since.
+    The images of services come first. A name may have been given to another image since.
     """
+    return _images_of((*queries.services(reader), *reader.all(Stack)))
+
+
+def changes_local_images(event: Event) -> bool:
+    """Returns whether `local_images` may have another result after an event."""
+    return _images_of([event.old]) != _images_of([event.new])
+
+
+def _images_of(items: Iterable[StoreObject | None]) -> dict[str, str]:
     names: dict[str, str] = {}
-    for spec in _needed_specs(reader):
+    for spec in chain.from_iterable(map(_needed_specs, items)):
         for source in all_images(spec.task.container):
             if _IMAGE_ID.fullmatch(source.image_digest):
                 names.setdefault(source.image_digest, source.image)
     return names
 
 
-def _needed_specs(reader: StoreReader) -> Iterator[ServiceSpec]:
-    services = [service for service in queries.services(reader) if not service.pending_delete]
-    yield from (service.spec for service in services)
-    yield from (service.previous.spec for service in services if can_roll_back(service))
-    for stack in reader.all(Stack):
-        if stack.pending_delete:
-            continue
-        for version in (last_that_ran(stack), rollback_target(stack.current, stack.history)):
+def _needed_specs(item: StoreObject | None) -> Iterator[ServiceSpec]:
+    if isinstance(item, Service) and not item.pending_delete and not is_standalone(item):
+        yield item.spec
+        if can_roll_back(item):
+            yield item.previous.spec
+    elif isinstance(item, Stack) and not item.pending_delete:
+        for version in (last_that_ran(item), rollback_target(item.current, item.history)):
             if version is not None:
                 yield from version.spec.services
