@@ -1,4 +1,4 @@
-"""What to use instead of the docker commands that orch does not have, and of its own that it no longer has."""
+"""What to use instead of the commands that users expect, mostly from docker, and of those that orch no longer has."""
 
 from typing import Final
 
@@ -16,6 +16,7 @@ _CONTAINER: Final = {
 SUBSTITUTES: Final = {
     **_CONTAINER,
     **{f"task {verb}": advice for verb, advice in _CONTAINER.items()},
+    "backup restore": "use `orch volume restore VOLUME`, or `orch cluster restore --from URL` on a bare host",
     "bake": "use `orch deploy --build` to build the images of a stack file",
     "builder build": "use `orch build`",
     "buildx": "use `orch build`",
@@ -27,10 +28,13 @@ SUBSTITUTES: Final = {
     "manifest": "use `orch pull`, then `orch image inspect`",
     "plugin": "orch has no plugins; for network storage, use `orch volume create --opt`",
     "search": "search on the registry's website; `orch images` lists the cluster's images",
+    "service start": "use `orch stack start STACK SERVICE`, or `orch service scale`",
+    "service stop": "use `orch stack stop STACK SERVICE`, or `orch service scale`",
     "system info": "use `orch info`, or `orch node info`",
     "task logs": "use `orch logs`",
     "task prune": "old tasks are removed automatically; use `orch rm` for containers from `orch run`",
     "trust": "orch checks no signatures; name the image by its digest, as in `orch pull NAME@sha256:...`",
+    "volume backup": "use `orch backup run VOLUME`, or `orch volume export` for an archive",
     "volume update": "volumes cannot be changed; make a new one with `orch volume create`",
 }
 

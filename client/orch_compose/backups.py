@@ -13,6 +13,12 @@ def read_backup(volume: MappingView, spec: VolumeSpec) -> None:
     extension = volume.view("x-orch")
     label = spec.annotations.labels.get(BACKUP_LABEL)  # `pop` returns "" for a missing key
     spec.annotations.labels.pop(BACKUP_LABEL, None)
+    scalar = extension.scalar("backup")
+    if scalar is not None and isinstance(scalar.value, bool):
+        extension.error(
+            "backup", "expected a schedule", 'write minute, hour, day, month and weekday, "@daily" or "off"'
+        )
+        return
     policy = BACKUP.read(extension, "backup")
     if isinstance(policy, BackupPolicy):
         if policy.cron != "off":

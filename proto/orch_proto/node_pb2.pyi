@@ -3372,6 +3372,7 @@ class ImageTransfer(_message.Message):
         PHASE_VERIFYING: ImageTransfer._Phase.ValueType  # 211
         PHASE_SAVING: ImageTransfer._Phase.ValueType  # 212
         PHASE_RESTORING: ImageTransfer._Phase.ValueType  # 213
+        PHASE_PREPARING: ImageTransfer._Phase.ValueType  # 214
 
     class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
     PHASE_UNSPECIFIED: ImageTransfer.Phase.ValueType  # 0
@@ -3383,6 +3384,7 @@ class ImageTransfer(_message.Message):
     PHASE_VERIFYING: ImageTransfer.Phase.ValueType  # 211
     PHASE_SAVING: ImageTransfer.Phase.ValueType  # 212
     PHASE_RESTORING: ImageTransfer.Phase.ValueType  # 213
+    PHASE_PREPARING: ImageTransfer.Phase.ValueType  # 214
 
     PHASE_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
@@ -3390,6 +3392,7 @@ class ImageTransfer(_message.Message):
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     LAYER_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
     phase: Global___ImageTransfer.Phase.ValueType
     peer: _builtins.str
     """The registry, or the host name of the other node."""
@@ -3400,6 +3403,8 @@ class ImageTransfer(_message.Message):
     """Short ID of the layer that the figures describe; empty if they describe the whole image."""
     volume: _builtins.str
     """The volume that the figures describe instead of an image."""
+    repository: _builtins.str
+    """The repository of backups that is being written or read."""
     def __init__(
         self,
         *,
@@ -3409,10 +3414,11 @@ class ImageTransfer(_message.Message):
         total_bytes: _builtins.int = ...,
         layer: _builtins.str = ...,
         volume: _builtins.str = ...,
+        repository: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "layer", b"layer", "peer", b"peer", "phase", b"phase", "total_bytes", b"total_bytes", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "layer", b"layer", "peer", b"peer", "phase", b"phase", "repository", b"repository", "total_bytes", b"total_bytes", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

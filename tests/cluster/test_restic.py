@@ -166,6 +166,8 @@ def test_sftp(template: Path, data: Path, tmp_path: Path) -> None:
         assert described(tmp_path / "restored") == described(data)
         target.ssh_key = (tmp_path / "sftp/host_key").read_bytes()
         assert_fails(save(target, data), "PERMISSION_DENIED", "--ssh-key")
+        # A line that has passed through restic, which may lose it, has a prefix.
+        assert_fails(save(target, data), "PERMISSION_DENIED", "access (ann@")
         target.known_hosts = "* " + (tmp_path / "sftp/key.pub").read_text()
         assert_fails(save(target, data), "PERMISSION_DENIED", "--known-hosts")
     assert_fails(save(target, data), "DEADLINE_EXCEEDED")

@@ -72,7 +72,7 @@ async def test_a_restore_keeps_what_it_replaces(cluster: SimulatedCluster) -> No
     """A time in whole seconds, as it is shown, selects its backup."""
     cluster.agents[2].volumes.volumes.add(name="data")
     (before,) = tasks(cluster)
-    with pytest.raises(NotFound, match="its oldest backup"):
+    with pytest.raises(NotFound, match="its oldest backup is from 1970-01-01T00:00:01Z"):
         await restore(cluster, [saved()], at_unix_ms=999)
     (result,) = await restore(cluster, [saved(), saved(time_ms=2000)], at_unix_ms=1000)
     assert (result.target, result.source, result.backup_time_unix_ms) == ("node2", "", 1500)
@@ -172,8 +172,8 @@ async def test_a_restore_is_an_event_with_the_time_of_its_data(cluster: Simulate
     await restore(cluster, [saved()], target="node1")
     events = cluster.manager.control._events.events(EventsRequest(min_level=EVENT_LEVEL_CHANGE))
     assert [describe_event(event) async for event in events if event.action in ("restored", "imported")] == [
-        "restored: on node2, as of 1970-01-01 00:00 UTC",
-        "restored: on node1, as of 1970-01-01 00:00 UTC",
+        "restored: on node2, as of 1970-01-01T00:00:01Z",
+        "restored: on node1, as of 1970-01-01T00:00:01Z",
     ]
 
 

@@ -20,6 +20,8 @@ from orch_support.helper_protocol import Message, decode
 #: restic keeps its cache and the packs that it is uploading here, in memory.
 TEMPORARY: Final = "/tmp"  # noqa: S108 -- a private tmpfs
 _TEMPORARY_SIZE: Final = "2g"
+#: A copy of restic's standard error, which its children inherit.
+ERRORS_DESCRIPTOR: Final = 9
 
 
 class Launch(Message, frozen=True):
@@ -63,6 +65,7 @@ def main(descriptor: int) -> None:
         directory = os.open(path, os.O_PATH)
         mounts.set_mount_attributes(directory, mounts.MOUNT_ATTR_NODEV | mounts.MOUNT_ATTR_NOEXEC, recursive=True)
     process.keep_only_capabilities(launch.capabilities)
+    os.dup2(sys.stderr.fileno(), ERRORS_DESCRIPTOR)
     os.execve(program, launch.command, launch.environment)  # noqa: S606 -- orchd has written the launch
 
 

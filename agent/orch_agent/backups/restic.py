@@ -48,6 +48,9 @@ ConnectTimeout 15
 ServerAliveInterval 15
 LogLevel ERROR
 """
+#: restic may exit before it has passed on why ssh failed, so ssh writes its errors past it.
+_SSH_COMMAND: Final = f"sh -c 'exec ssh -s target sftp 2>&{launcher.ERRORS_DESCRIPTOR}'"
+_SFTP_SERVER: Final = re.compile(r"sftp:(//)?(?P<user>[^@]+)@(?P<host>\[.+?\]|[^:/]+)(:(?P<port>\d+))?")
 _RESTORE_CAPABILITIES: Final = ("CAP_CHOWN", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP", "CAP_MKNOD")
 _ERROR_LINES: Final = 50
 _LINE_BYTES_MAX: Final = 2000
@@ -216,6 +219,14 @@ async def _started(launch: launcher.Launch, stdin: IO[bytes] | None) -> AsyncIte
         await run_unless(_drain(process), asyncio.sleep(_EXIT_TIMEOUT_S))
 
 
+def _ssh_server(url: str) -> str:
+    """Returns the lines of ssh's configuration that name the server of a valid URL."""
+    server = _SFTP_SERVER.match(url)
+    assert server is not None
+    port = server["port"] if url.startswith("sftp://") else None  # in the other form, a colon starts the path
+    return f"HostName {server['host'].strip('[]')}\nUser {server['user']}\nPort {port or 22}\n"
+
+
 async def _drain(process: asyncio.subprocess.Process) -> None:
     await asyncio.gather(*(discard_output(pipe) for pipe in (process.stdout, process.stderr) if pipe is not None))
     await process.wait()
@@ -251,7 +262,8 @@ def _launch(target: BackupTarget, repository: Repository, command: Command) -> l
         arguments.append(f"--cacert={_CA_PATH}")
     if target.ssh_key:
         _program("ssh", "openssh-client")
-        files["/etc/ssh/ssh_config"] = _SSH_CONFIG
+        arguments.append(f"--option=sftp.command={_SSH_COMMAND}")
+        files["/etc/ssh/ssh_config"] = _ssh_server(target.url).encode() + _SSH_CONFIG
         files["/etc/ssh/key"] = target.ssh_key.strip() + b"\n"
         files["/etc/ssh/ssh_known_hosts"] = target.known_hosts.encode()
 

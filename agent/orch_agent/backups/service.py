@@ -23,7 +23,7 @@ from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
 from orch_agent.volumes.unpacking import require_space
 from orch_images.store import ImageStore
-from orch_model.backups.repositories import STATE, volume_of
+from orch_model.backups.repositories import STATE, repository_of, volume_of
 from orch_proto.backups_pb2 import BackupCall, SavedBackup
 from orch_proto.node_pb2 import ImageTransfer, RelayOutput, RelayResult
 
@@ -36,13 +36,15 @@ class _Step:
             raise RelayFailed("INVALID_ARGUMENT", "the call names no repository")
         self.call = call
         self.started_s = time.monotonic()
-        self.progress = ImageTransfer(volume=volume_of(call.repositories[0].name))
+        name = call.repositories[0].name
+        self.progress = ImageTransfer(phase=ImageTransfer.PHASE_PREPARING, volume=volume_of(name), repository=name)
         self.repositories = [ResticRepository(call.target, each, self.progress) for each in call.repositories]
         self.repository = self.repositories[0]
 
     def begin_saving(self, size_bytes: int, volume: str = "") -> SavedBackup:
         """Resets the progress, and returns the description of the new backup."""
         self.progress.CopyFrom(ImageTransfer(phase=ImageTransfer.PHASE_SAVING, total_bytes=size_bytes, volume=volume))
+        self.progress.repository = repository_of(volume) if volume else self.repository.name
         description = SavedBackup()
         description.CopyFrom(self.call.description)
         description.size_bytes = size_bytes

@@ -38,7 +38,7 @@ class TargetReader:
         self._images_dir = options.state_dir / "images"
         self._scratch = options.state_dir / "uploads"
         self._workers = ImageWorkers(options.state_dir, options.run_dir)
-        self._transfer = ImageTransfer(phase=ImageTransfer.PHASE_RESTORING)
+        self._transfer = ImageTransfer(phase=ImageTransfer.PHASE_RESTORING, repository=IMAGES)
 
     async def read_state(self) -> tuple[SavedBackup, bytes, list[str]]:
         """Works like `read_newest_state`, but raises `FailedPrecondition`."""

@@ -65,7 +65,7 @@ async def _set_target(arguments: argparse.Namespace) -> int:
         note("Keep this recovery key outside the cluster. Without it, nobody can read the backups:")
         print(response.recovery_key)
     else:
-        note("To print its recovery key: orch backup target --show-key")
+        note("The recovery key stays the same, and was not printed. To print it: orch backup target --show-key")
     return EXIT_OK
 
 
@@ -125,7 +125,10 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         raise UsageError("cannot list the backups", "--state takes no volume")
     async with connect(arguments) as cluster:
         if arguments.volume or arguments.state:
-            print_listing(_BACKUPS, _BACKUPS.rows(await cluster.backups.list(arguments.volume or "")), arguments)
+            backups = await cluster.backups.list(arguments.volume or "")
+            print_listing(_BACKUPS, _BACKUPS.rows(backups), arguments)
+            if not backups:
+                note(f"The target has no backup of {arguments.volume or 'the state'}. See: orch backup ls")
             return EXIT_OK
         records = sorted(await cluster.backups.records(), key=lambda record: natural_key(record.id))
         info = await cluster.cluster.info()
@@ -136,6 +139,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         warn("backups are paused until an administrator runs: orch backup resume")
     elif info.troubled_backups:
         note("To see what is wrong: orch status")
+    elif not records and not arguments.quiet:
+        note("Nothing is backed up. That needs a target (orch backup target URL), and x-orch.backup on each volume.")
     return EXIT_OK
 
 

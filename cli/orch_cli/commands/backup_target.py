@@ -44,7 +44,9 @@ def read_recovery_key(arguments: argparse.Namespace) -> str:
     """Returns the key in ``--key-file``, or an empty string without that option. Raises `UsageError` if it has none."""
     words = _read(arguments.key_file).split()
     if arguments.key_file and len(words) != 1:
-        raise UsageError(f"cannot read the recovery key from {arguments.key_file}", "it must contain only the key")
+        why = "it must contain only the key" if words else "it is empty"
+        advice = "while the cluster that made the backups runs, it prints the key: orch backup target --show-key"
+        raise UsageError(f"cannot read the recovery key from {arguments.key_file}", why, advice)
     return "".join(words)
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from orch_cli.archives import archive_output, open_archive
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.transfers import print_restored, print_volumes, transfer_display
@@ -103,6 +103,8 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
                 arguments.name, at=at, new_name=arguments.new_name, node=arguments.node, on_progress=show
             )
     print_restored(restored)
+    if at and not arguments.new_name:
+        note(f"A later restore uses the newest backup. If this data is right, run: orch backup run {arguments.name}")
     return EXIT_OK
 
 

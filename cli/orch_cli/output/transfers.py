@@ -39,15 +39,25 @@ def phase_name(transfer: ImageTransfer) -> str:
 
 def describe_transfer(transfer: ImageTransfer) -> str:
     """Returns a description such as ``pulling image from node-1, 120 of 416 MB``."""
-    image_part = f"layer {transfer.layer}" if transfer.layer else "image"
-    text = f"{phase_name(transfer)} {transfer.volume or image_part}"
+    text = f"{phase_name(transfer)} {_subject(transfer)}"
     if transfer.peer and transfer.phase != ImageTransfer.PHASE_COMPRESSING:
         text += f" {_PREPOSITIONS.get(transfer.phase, 'from')} {transfer.peer}"
     if not transfer.total_bytes:
-        return f"{text}, {format_size(transfer.done_bytes)}" if transfer.volume else text
+        return f"{text}, {format_size(transfer.done_bytes)}" if _is_data(transfer) and transfer.done_bytes else text
     scale, unit = _unit_for(transfer.total_bytes)
     done = "" if transfer.phase == ImageTransfer.PHASE_UNPACKING else f"{transfer.done_bytes // scale} of "
     return f"{text}, {done}{transfer.total_bytes // scale} {unit}"
+
+
+def _subject(transfer: ImageTransfer) -> str:
+    if _is_data(transfer):
+        return transfer.volume or f"the {transfer.repository}"
+    return f"layer {transfer.layer}" if transfer.layer else "image"
+
+
+def _is_data(transfer: ImageTransfer) -> bool:
+    """Returns whether a transfer is about a volume or a backup, unlike a pull or a push."""
+    return bool(transfer.volume or transfer.repository)
 
 
 def _unit_for(size_bytes: int) -> tuple[int, str]:
@@ -100,7 +110,7 @@ class TransferDisplay:
         now_s = time.monotonic()
         line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(now_s - self._started_s)})"
         if self._stream.isatty():
-            if transfer.volume and transfer.total_bytes:
+            if _is_data(transfer) and transfer.total_bytes:
                 bar = "=" * (_BAR_WIDTH * transfer.done_bytes // transfer.total_bytes)
                 line = f"[{bar:{_BAR_WIDTH}}] {line}"
             self._lines[node] = line

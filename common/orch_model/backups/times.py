@@ -10,9 +10,14 @@ from orch_proto import defaults
 from orch_proto.backups_pb2 import SavedBackup
 
 
+def backup_time(unix_ms: int) -> str:
+    """Formats a backup's time. Without the seconds, ``--at`` would take it for the backup before."""
+    return f"{datetime.fromtimestamp(unix_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def at_option(backup: SavedBackup) -> str:
     """Returns the option that selects a backup."""
-    return f"--at {datetime.fromtimestamp(backup.time_unix_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    return f"--at {backup_time(backup.time_unix_ms)}"
 
 
 def backups_until(backups: Sequence[SavedBackup], at_ms: int, now_ms: int) -> tuple[list[SavedBackup], list[str]]:

@@ -80,7 +80,7 @@ def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 def timing_problems(cron: str, zone: str) -> Iterator[tuple[str, str]]:
     """Yields the field and the problem of a wrong cron expression or time zone."""
     if reason := _invalid_cron_reason(_SHORTHANDS.get(cron, cron)):
-        advice = 'write minute, hour, day, month and weekday, such as "0 3 * * *"'
+        advice = 'write minute, hour, day, month and weekday, such as "0 3 * * *", or a shorthand such as "@daily"'
         yield "cron", f"{cron!r} is not a valid cron expression ({reason}): {advice}"
     try:
         _zone(zone)

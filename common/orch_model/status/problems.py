@@ -333,7 +333,8 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             cause = "it has the files of a container that the cluster no longer knows"
         else:
             cause = "its users do not use this data, for example after a forced drain or a restore of the managers"
-        advice = f"When the node is up, save the data if you need it. Then run `orch volume rm --node {target}`."
+        save = "When the node is up, save" if copy.node_id in snapshot.down else "Save"
+        advice = f"{save} the data if you need it. Then run `orch volume rm --node {target}`."
         if is_from_before_restore(copy.volume):
             summary = f"is kept on {node}"
             cause = "it has the data that a restore has replaced"

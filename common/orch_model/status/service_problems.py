@@ -83,7 +83,9 @@ def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             kind="stack",
             name=stack,
             summary=f"has {counted(len(names), 'stopped service')}",
-            cause=", ".join(names[:_NAMED_SERVICES]) + (f" and {others} more" if others > 0 else ""),
+            cause="orch stack stop holds "
+            + ", ".join(names[:_NAMED_SERVICES])
+            + (f" and {others} more" if others > 0 else ""),
             advice=f"When the maintenance is over, run `orch stack start {quote(stack)}`.",
             command=f"orch stack services {quote(stack)}",
             since_unix_ms=min(service.stopped_since_unix_ms for service in services),

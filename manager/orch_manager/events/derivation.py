@@ -15,9 +15,10 @@ from orch_manager.state.volume_copies import DIVERGED, LOST, REPLACED
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner
+from orch_model.backups.times import backup_time
 from orch_model.bounds.kinds import as_duration
 from orch_model.events import event_labels, failure_text
-from orch_model.job_runs import describe_run, outcome_word, utc_minute
+from orch_model.job_runs import describe_run, outcome_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
 from orch_model.services import effects, rebalance_moves
 from orch_model.services.autoscale import was_autoscaled
@@ -243,7 +244,7 @@ class EventDeriver:
         hold = held.hold
         target = self._node_name(hold.target_node_id or held.node_id)
         if hold.backup_time_unix_ms:
-            return _Fact(CHANGE, "restored", f"on {target}, as of {utc_minute(hold.backup_time_unix_ms)}")
+            return _Fact(CHANGE, "restored", f"on {target}, as of {backup_time(hold.backup_time_unix_ms)}")
         if hold.is_import:
             return _Fact(CHANGE, "imported", f"to {target}")
         return _Fact(CHANGE, "moved", f"from {self._node_name(held.node_id)} to {target}")

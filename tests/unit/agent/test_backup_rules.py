@@ -142,3 +142,12 @@ def test_a_later_restic_takes_the_place_of_one_that_is_too_old(tmp_path: Path, m
         restic._launch(DIRECTORY, STATE, restic.Command(["init"]))
     later = install("0.18.0")
     assert restic._launch(DIRECTORY, STATE, restic.Command(["init"])).command[0] == later
+
+
+@pytest.mark.parametrize(
+    ("url", "host", "port"),
+    [("sftp:Ann@nas:2026/a:b", "nas", 22), ("sftp://Ann@nas:23//a", "nas", 23), ("sftp://Ann@[::1]/a", "::1", 22)],
+)
+def test_ssh_gets_the_server_of_the_url(url: str, host: str, port: int) -> None:
+    """A colon starts the path in one form, and the port in the other."""
+    assert restic._ssh_server(url) == f"HostName {host}\nUser Ann\nPort {port}\n"

@@ -235,6 +235,8 @@ def test_logs_carry_their_source(tmp_path: Path) -> None:
     ("words", "status", "reported"),
     [
         (["stak"], 1, 'did you mean "stack"?'),
+        (["backup", "restore"], 1, "orch volume restore"),
+        (["service", "start"], 1, "orch stack start"),
         (["stack", "lss"], 1, "unknown"),
         (["stack", "ls", "--nope"], 125, "--nope"),
         (["stack", "ps"], 1, "STACK"),

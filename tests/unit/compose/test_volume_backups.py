@@ -44,6 +44,9 @@ def test_no_backup(volume: str) -> None:
     ("volume", "message"),
     [
         ("x-orch: {backup: daily}", "not a valid cron"),
+        ("x-orch: {backup: nightly}", '"@daily"'),
+        ("x-orch: {backup: true}", '"@daily"'),
+        ("x-orch: {backup: false}", '"off"'),
         ("x-orch: {backup: 'yes'}", "not a valid cron"),
         ("x-orch: {backup: {keep: {daily: 1}}}", "not a valid cron"),
         ("x-orch: {backups: '@daily'}", "backup"),

@@ -126,7 +126,7 @@ export const isUpdating = (service) => service.update === "updating" || service.
 export function serviceLevel(service) {
   const [worst] = problemsOf("service", service.name);
   if (worst) return problemLevel(worst);
-  if (service.isStopped) return "idle";
+  if (service.isStopped || service.startCommand) return "idle";
   const isChanging = service.tasks.some((task) => ["pending", "starting", "restarting"].includes(task.state));
   return isChanging || isUpdating(service) || service.removing || service.waitsFor ? "change" : "fine";
 }

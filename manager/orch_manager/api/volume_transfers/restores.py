@@ -27,8 +27,7 @@ from orch_manager.state.volume_copies import (
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
 from orch_model.backups.repositories import repository_of, unlocked
-from orch_model.backups.times import backups_until
-from orch_model.job_runs import utc_minute
+from orch_model.backups.times import backup_time, backups_until
 from orch_model.volumes.copies import name_before_restore
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSettings, BackupSource, SavedBackup
@@ -90,7 +89,7 @@ class Restore(Transfer):
             if len(found) < len(group):
                 continue
             if backup is not candidates[-1]:
-                newest = utc_minute(candidates[-1].time_unix_ms)
+                newest = backup_time(candidates[-1].time_unix_ms)
                 await self._warn(f"the backup of {newest} lacks a volume of its group, so an earlier one is used")
             return found
         why = f"no backup has all of {', '.join(candidates[-1].group)} from the same moment"
@@ -110,11 +109,11 @@ class Restore(Transfer):
             and all(each.time_unix_ms < last.time_unix_ms and each.id != last.id for each in listed)
         ):
             await self._warn(
-                f"the backup of {request.name} of {utc_minute(last.time_unix_ms)} is missing from the target"
+                f"the backup of {request.name} of {backup_time(last.time_unix_ms)} is missing from the target"
             )
         candidates = self._owned(wanted, destination)
         if wanted and wanted[-1] not in candidates and not current_call().caller.team:
-            why = f"its backup of {utc_minute(wanted[-1].time_unix_ms)} belongs to {describe_owner(wanted[-1].team)}"
+            why = f"its backup of {backup_time(wanted[-1].time_unix_ms)} belongs to {describe_owner(wanted[-1].team)}"
             if not candidates:
                 advice = "restore it with --as and a name that no team has; then export that volume, and import it"
                 raise NotFound(self._what, why, advice)
@@ -122,7 +121,7 @@ class Restore(Transfer):
         if candidates:
             return candidates
         if later := self._owned(listed, destination):
-            why = f"its oldest backup is from {utc_minute(later[0].time_unix_ms)}"
+            why = f"its oldest backup is from {backup_time(later[0].time_unix_ms)}"
             raise NotFound(self._what, why, f"`orch backup ls {request.name}` lists the times")
         raise NotFound(self._what, "the target has no backup of it", "`orch backup ls` lists the volumes with backups")
 
@@ -205,7 +204,7 @@ class Restore(Transfer):
                 elif absent == plan.volumes and not await self._read(planning.users, absent, plan.target):
                     await self._holds.take(plan, operation_id)  # a task must not start with an empty volume meanwhile
                 node = self._name(plan.target)
-                moment = utc_minute(plan.backup_time_unix_ms)
+                moment = backup_time(plan.backup_time_unix_ms)
                 self._streams.say(f"Restoring {', '.join(plan.volumes)} as of {moment} on {node}")
                 for writer in writers:
                     staged = await writer.step(end_of_data=True)
