@@ -348,3 +348,16 @@ async def test_a_second_cluster_on_the_target_is_reported_and_stops_the_retentio
     await rig.check()
     await rig.run()
     assert (await rig.troubled(), rig.count(FORGET)) == ([], 1)
+
+
+@with_target
+async def test_a_command_says_that_it_waits_for_another_backup(rig: Rig) -> None:
+    """Just after a deploy, the scheduled backup of its images can take minutes."""
+
+    async def messages() -> str:
+        return "".join([each.build_progress.text async for each in rig.control.RunBackups(BackupSelection(), None)])
+
+    await rig.protect()
+    first, second = await asyncio.gather(messages(), messages())
+    assert not first
+    assert "Waiting for" in second

@@ -7,7 +7,7 @@ from dataclasses import replace
 from shlex import quote
 from typing import Final
 
-from orch_model.backups.causes import TARGET_CAUSES
+from orch_model.backups.causes import TARGET_CAUSES, Cause
 from orch_model.backups.policies import record_name, slot_patterns
 from orch_model.backups.repositories import STATE, subject_of, volume_of
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
@@ -65,6 +65,9 @@ def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
     if len(records) > _NAMED:
         names += f" and {len(records) - _NAMED} more"
     latest = max(records, key=lambda record: record.meta.updated_at_unix_ms).failure
+    advice = sentence(latest.advice)
+    if latest.code == Cause.DENIED:
+        advice += " To do that, repeat `orch backup target URL` with all its options."
     return ClusterProblem(
         BROKEN_TARGET,
         Severity.WARNING,
@@ -72,7 +75,7 @@ def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
         "backup target",
         f"has failed for {names}",
         latest.why,
-        sentence(latest.advice),
+        advice,
         "orch backup run",
         since_unix_ms=min(record.failure.since_unix_ms for record in records),
     )

@@ -294,6 +294,7 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
     """`stack` is that of a service that mounts the volume, or None if there is no such service."""
+    effect = "It stays listed" if stack is None else "Its users wait"
     return ClusterProblem(
         f"volume/{copy.id}",
         _WARNING if stack is None else Severity.CRITICAL,
@@ -301,7 +302,7 @@ def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
         copy.volume,
         "is lost",
         f"its data was on {copy.node_name}, which was removed from the cluster",
-        f"Its users wait until you {loss_advice(quote(copy.volume))}.",
+        f"{effect} until you {loss_advice(quote(copy.volume))}.",
         "orch volume ls",
         since_unix_ms=copy.meta.updated_at_unix_ms,
         stack=stack or "",

@@ -132,7 +132,8 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     if dependents and not force:
         advice = (
             f"bring the node back and run orch node drain --move-volumes {_name(node)}; if its host will join again, "
-            "repeat with --rejoin; if the data is gone for good, repeat with --force"
+            "repeat with --rejoin; if the data is gone for good, repeat with --force, "
+            "and then orch volume restore brings back each volume that has a backup"
         )
         raise FailedPrecondition(what, _refusal(dependents), advice)
     runs = (task for task in reader.find(Task, node_id=node.id) if is_standalone(task))

@@ -27,7 +27,7 @@ from orch_model.backups.repositories import IMAGES, STATE, repository_of, subjec
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupRecord, BackupSettings, Retention, SavedBackup
 from orch_proto.control_pb2 import BackupPart
-from orch_proto.node_pb2 import RelayOutput
+from orch_proto.node_pb2 import BuildProgress, RelayOutput
 from orch_rpc.backups import write_part
 from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
 from orch_support import loggers
@@ -81,7 +81,7 @@ class BackupOperations:
         what = f"cannot back up volume {', '.join(group.generations)}"
         names = group.repositories
         replaced = FailedPrecondition(what, "a move or a restore is replacing its copy", "try again after that")
-        async with self._locked(*names, group.node_id), self._place(), self._attempt(what, names) as settings:
+        async with self._locked(report, *names, group.node_id), self._place(), self._attempt(what, names) as settings:
             now_ms = self._clock.unix_ms()
             if only_if_due and not any(schedule.is_due(record_of(self._store, name), now_ms) for name in names):
                 return
@@ -120,7 +120,7 @@ class BackupOperations:
 
     async def save_state(self, report: Reporter) -> None:
         """Saves the images that no registry has, and then the state. That is worth having even if an image fails."""
-        async with self._locked(STATE):
+        async with self._locked(report, STATE):
             self.state_changed_at_ms = 0
             images, state = await self._read_state()
             saving_images = asyncio.create_task(self._save_images(images, report), name="backup-images")
@@ -137,7 +137,7 @@ class BackupOperations:
             needed = set(images).union(*(each.image_ids for each in states))
             unneeded = [backup.id for backup in saving_images.result() if needed.isdisjoint(backup.image_ids)]
             if states and unneeded and schedule.is_prune_due(record_of(self._store, IMAGES), self._clock.unix_ms()):
-                async with self._locked(IMAGES):
+                async with self._locked(report, IMAGES):
                     await self._forget(settings, IMAGES, self._steps.own_node_id, report, backup_ids=unneeded)
 
     async def _read_state(self) -> tuple[dict[str, str], bytes]:
@@ -186,7 +186,7 @@ class BackupOperations:
         what = "cannot back up the images"
         if not images and self._store.get(BackupRecord, IMAGES) is None:
             return []
-        async with self._locked(IMAGES), self._attempt(what, [IMAGES]) as settings:
+        async with self._locked(report, IMAGES), self._attempt(what, [IMAGES]) as settings:
             backups = await self._steps.list_backups(what, settings, IMAGES)
             present = {image_id for backup in backups for image_id in backup.image_ids}
             failures = []
@@ -270,11 +270,18 @@ class BackupOperations:
     # ---- the steps of all ----------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _locked(self, *names: str) -> AsyncIterator[None]:
+    async def _locked(self, report: Reporter, *names: str) -> AsyncIterator[None]:
         """Holds some locks. All callers take the state before the images, volumes in sorted order, and a node last."""
         async with AsyncExitStack() as stack:
             for name in names:
-                await stack.enter_async_context(self._locks.setdefault(name, asyncio.Lock()))
+                lock = self._locks.setdefault(name, asyncio.Lock())
+                if lock.locked():
+                    report(
+                        RelayOutput(
+                            build_progress=BuildProgress(text="Waiting for a backup or check that is under way")
+                        )
+                    )
+                await stack.enter_async_context(lock)
             yield
 
     @asynccontextmanager

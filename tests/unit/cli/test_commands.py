@@ -237,6 +237,8 @@ def test_logs_carry_their_source(tmp_path: Path) -> None:
         (["stak"], 1, 'did you mean "stack"?'),
         (["backup", "restore"], 1, "orch volume restore"),
         (["service", "start"], 1, "orch stack start"),
+        (["cluster", "restore", "sftp:ann@nas:backups"], 1, "--from"),
+        (["cluster", "restore", "/"], 1, "--from"),
         (["stack", "lss"], 1, "unknown"),
         (["stack", "ls", "--nope"], 125, "--nope"),
         (["stack", "ps"], 1, "STACK"),

@@ -41,3 +41,10 @@ def test_a_broken_target_is_one_problem() -> None:
     assert (only(snapshot).key, only(snapshot).summary) == (key, "has failed for the state, volume data")
     snapshot.info.troubled_backups.add(id="volumes/logs", failure={"why": "the node is full"})
     assert [each.name for each in find_problems(snapshot)] == ["backup target", "logs"]
+
+
+def test_denied_access_names_the_command_for_credentials() -> None:
+    """A node's advice names only options, and orch backup run has none of them."""
+    snapshot = healthy()
+    snapshot.info.troubled_backups.add(id="state", failure={"advice": "give --ssh-key", "code": "PERMISSION_DENIED"})
+    assert "orch backup target URL" in only(snapshot).advice

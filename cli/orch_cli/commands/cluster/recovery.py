@@ -139,10 +139,9 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         raise UsageError("cannot restore", "a file has only one state", "leave out --at")
     if has_target_options(arguments):
         raise UsageError("cannot restore", "a file needs no credentials or key", "name a backup target with --from")
-    if not os.access(arguments.file, os.R_OK):
-        raise CliError(
-            "cannot restore", f"{arguments.file} cannot be read", "specify a file created by orch cluster backup"
-        )
+    if not os.access(arguments.file, os.R_OK) or arguments.file.is_dir():
+        advice = "specify a file created by orch cluster backup, or a backup target with --from"
+        raise CliError("cannot restore", f"{arguments.file} cannot be read", advice)
     with arguments.file.open("rb") as stream:
         async with orch.connect_daemon(arguments.host) as daemon:
             response = await daemon.restore(stream, datastore=datastore(arguments), **addresses(arguments))
