@@ -144,10 +144,20 @@ def _has_given_way(story: Story) -> bool:
 
 
 def _has_nowhere_to_run(story: Story) -> bool:
-    """Returns whether the site has stopped for a version without a node, and has never had a stable revision."""
-    is_unplaceable = any(step.file.program == "unplaceable" for step in story.recent)
+    """Returns whether the site has stopped for a version without a node, and has no stable revision to protect."""
     stops_first = story.shape.replicas == "global" or story.shape.order == "stop-first"
+    if stops_first and story.shape.failure_action == "continue" and story.last.file.program == "unplaceable":
+        return True  # the file asks the update to go on after each deadline
+    is_unplaceable = any(step.file.program == "unplaceable" for step in story.recent)
     return stops_first and is_unplaceable and "succeeded" not in story.before.history.values()
+
+
+def _has_nothing_to_start(story: Story) -> bool:
+    """Returns whether the user has stopped a site that has never succeeded, and has started a faulty version."""
+    has_failed_start = any(
+        step.result.text.endswith("start: failed") and not step.file.is_good for step in story.recent
+    )
+    return has_failed_start and "succeeded" not in story.now.history.values()
 
 
 def _has_stopped_for_successor(story: Story) -> bool:
@@ -159,7 +169,8 @@ def _has_stopped_for_successor(story: Story) -> bool:
 def keeps_serving(story: Story) -> Iterator[str]:
     """What answered before an operation still answers once things have settled."""
     lost = story.before.answering - story.now.answering
-    is_excused = _has_given_way(story) or _has_stopped_for_successor(story) or _has_nowhere_to_run(story)
+    excuses = (_has_given_way, _has_stopped_for_successor, _has_nowhere_to_run, _has_nothing_to_start)
+    is_excused = any(excuse(story) for excuse in excuses)
     if lost and story.now.good_sites:
         yield f"the {min(lost)} is dead beside good tasks"
     elif lost and not (story.may_be_down or is_excused):

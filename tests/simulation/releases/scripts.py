@@ -325,4 +325,17 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         ChangeLeader(hurry=True),
         FollowAdvice(),
     ),
+    "continue-without-a-node": (
+        Shape(order="stop-first", failure_action="continue"),
+        Deploy(),
+        Deploy(program="unplaceable"),
+        Wait(seconds=660),
+    ),
+    "start-without-a-stable-revision": (
+        Shape(replicas="global", order="stop-first", failure_action="rollback", route=True, migration="one-shot"),
+        Deploy(program="crashes"),
+        Deploy(hurry=True),
+        Pause(),
+        Maintain(Deploy(program="crashes")),
+    ),
 }
