@@ -50,8 +50,8 @@ def keep_refusal(volume: str, node: str, state: VolumeCopyState.ValueType) -> tu
 def loss_advice(volume: str) -> str:
     """Returns how to end the loss of a volume."""
     return (
-        f"bring it back with `orch volume restore {volume}` or `orch volume import {volume} FILE`, "
-        f"or start empty with `orch volume rm {volume}`"
+        f"bring it back with `orch volume restore {volume}` (if it has a backup) "
+        f"or `orch volume import {volume} FILE`, or start empty with `orch volume rm {volume}`"
     )
 
 

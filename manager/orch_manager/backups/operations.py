@@ -276,11 +276,8 @@ class BackupOperations:
             for name in names:
                 lock = self._locks.setdefault(name, asyncio.Lock())
                 if lock.locked():
-                    report(
-                        RelayOutput(
-                            build_progress=BuildProgress(text="Waiting for a backup or check that is under way")
-                        )
-                    )
+                    waiting = BuildProgress(text="Waiting for a backup or check that is under way")
+                    report(RelayOutput(build_progress=waiting))
                 await stack.enter_async_context(lock)
             yield
 
