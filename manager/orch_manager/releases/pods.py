@@ -44,7 +44,8 @@ def revision_beside(partner: Task, sharer: Service) -> AnyRevision | None:
         if partner_of(task) == partner.service_name and task.pod_version == partner.spec.pod_version:
             return revision
     # The pods of a replaced candidate serve until their successors do. A sharer that came later was never in them.
-    if keeps_partner(sharer) and has_fallback(sharer) and not sharer.is_retiring:
+    was_in_pod = partner_of(sharer.previous.spec.task) == partner.service_name
+    if was_in_pod and has_fallback(sharer) and not sharer.is_retiring:
         return sharer.previous
     return None
 

@@ -338,4 +338,11 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Pause(),
         Maintain(Deploy(program="crashes")),
     ),
+    "canary-of-a-renamed-pod-restarts": (
+        Shape(replicas=3, failure_action="rollback", health_check=False, route=True, canary=True, pod=True),
+        Deploy(),
+        Deploy(),
+        Deploy(program="crashes", rename=True),
+        Maintain(),
+    ),
 }
