@@ -44,10 +44,11 @@ async def read_snapshot(connection: Connection, info: ClusterInfoResponse, read_
     """Lists the objects and the recent failures."""
     if not info.raft_index:  # this manager has no state to list
         return Snapshot(now_unix_ms(), info)
-    nodes = await _by_id(connection, Node)
     stacks = await _by_id(connection, Stack)
     services = await _by_id(connection, Service)
     tasks = await _by_id(connection, Task)
+    # A node may fail between two calls. Tasks must not show the effect while the nodes lack the cause.
+    nodes = await _by_id(connection, Node)
     # A task that failed for good keeps its output however long ago that was, so the events are limited by number.
     events = await read_events(last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
     return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks, events)
