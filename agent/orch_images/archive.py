@@ -38,7 +38,7 @@ class LoadedImage:
     config_raw: bytes
     manifest_raw: bytes
     references: tuple[reference.Reference, ...]
-    #: The original manifest and indexes, if another node sent the image. See `origin`.
+    #: The original manifest and indexes, if another node sent the image or its name has a digest. See `origin`.
     documents: tuple[bytes, ...] = ()
 
 
@@ -61,7 +61,7 @@ def load(
             if count > limits.images:
                 raise LimitExceeded(f"the archive has more than {limits.images} images; load it in parts")
             _unpack(members, image, layers, limits, unpack_limits)
-            yield LoadedImage(image.config_raw, image.manifest_raw, image.references, documents)
+            yield LoadedImage(image.config_raw, image.manifest_raw, image.references, image.documents or documents)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +77,7 @@ class _ArchivedImage:
     manifest_raw: bytes
     layers: tuple[_LayerBlob, ...]
     references: tuple[reference.Reference, ...]
+    documents: tuple[bytes, ...] = ()
 
 
 def _unpack(
@@ -171,9 +172,15 @@ def _oci_image(
     members: "_Members", index: manifests.ImageIndex, names: tuple[reference.Reference, ...]
 ) -> _ArchivedImage | None:
     """Returns the best image for this node. An index may list platforms that were not saved."""
+    documents: list[bytes] = []
 
     def fetch(entry: manifests.Descriptor) -> bytes | None:
-        return members.blob(entry.digest, entry.size_bytes) if members.blob_name(entry.digest) in members else None
+        if members.blob_name(entry.digest) not in members:
+            return None
+        document = members.blob(entry.digest, entry.size_bytes)
+        if any(name.digest for name in names) and len(documents) < ORIGIN_DOCUMENTS_MAX:
+            documents.append(document)
+        return document
 
     accepted = accepted_platforms()
     foreign = None
@@ -183,7 +190,8 @@ def _oci_image(
         layers = tuple(
             _LayerBlob(members.blob_name(item.digest, item.size_bytes), item.digest) for item in manifest.layers
         )
-        image = _ArchivedImage(members.blob(manifest.config.digest, manifest.config.size_bytes), raw, layers, names)
+        config_raw = members.blob(manifest.config.digest, manifest.config.size_bytes)
+        image = _ArchivedImage(config_raw, raw, layers, names, tuple(documents))
         if is_accepted(read_config(image.config_raw).config, accepted):
             return image
         if foreign is None:

@@ -32,17 +32,23 @@ class Index:
     references: Mapping[str, str] = field(default_factory=dict)
     #: When each reference was last assigned, in Unix milliseconds.
     tagged_at: Mapping[str, int] = field(default_factory=dict)
+    #: The references with a digest that came from an archive, and that no pull has confirmed.
+    loaded: frozenset[str] = frozenset()
 
     def names_of(self, image_id: str) -> tuple[str, ...]:
         """Returns the sorted canonical references of an image."""
         return tuple(sorted(name for name, target in self.references.items() if target == image_id))
 
-    def with_image(self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int) -> "Index":
+    def with_image(
+        self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int, *, is_loaded: bool = False
+    ) -> "Index":
         """Returns a copy of the index with an image added and the names assigned to it at the given time."""
+        new_digests = {name for name in names if "@" in name and name not in self.references}
         return Index(
             {**self.images, entry.id: entry},
             {**self.references, **dict.fromkeys(names, entry.id)},
             {**self.tagged_at, **dict.fromkeys(names, tagged_at_unix_ms)},
+            self.loaded.union(new_digests) if is_loaded else self.loaded.difference(names),
         )
 
     def next_tag_time(self, names: tuple[str, ...]) -> int:
@@ -62,6 +68,7 @@ class Index:
             {key: entry for key, entry in self.images.items() if key != image_id},
             {name: target for name, target in self.references.items() if target != image_id},
             self.tagged_at,
+            self.loaded,
         )
 
 
@@ -93,7 +100,7 @@ def _parse(path: Path) -> Index | None:
         }
         # The lookup makes a name without an image count as damage.
         references = {name: images[image_id].id for name, image_id in raw["references"].items()}
-        return Index(images, references, dict(raw["tagged_at"]))
+        return Index(images, references, dict(raw["tagged_at"]), frozenset(raw.get("loaded", ())))
     except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
         return None
 
@@ -112,6 +119,7 @@ def write(path: Path, index: Index, *, durable: bool) -> None:
         },
         "references": dict(index.references),
         "tagged_at": {name: at for name, at in index.tagged_at.items() if name in index.references},
+        "loaded": sorted(index.loaded.intersection(index.references)),
     }
     content = json.dumps(raw, indent=1, sort_keys=True).encode()
     write_file(path.with_suffix(_BACKUP_SUFFIX), content, durable=False)  # only read if the synced file is damaged

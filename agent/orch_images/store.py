@@ -174,6 +174,12 @@ class ImageStore:
         known |= origin.stored_below(known, (image.id,), self.blobs.find)
         return tuple(filter(None, map(self.blobs.find, sorted(known))))
 
+    def loaded_origins(self, image: ImageInfo) -> tuple[bytes, ...]:
+        """Returns `origins_raw` if the image is named by digests, and none of them is known to be in a registry."""
+        table = self._read_table()
+        by_digest = {name for name in table.names_of(image.id) if "@" in name}
+        return self.origins_raw(image) if by_digest and by_digest <= table.loaded else ()
+
     def mark_used(self, image_id: str) -> None:
         """Marks the image as used. Garbage collection removes the least recently used images first."""
         with contextlib.suppress(FileNotFoundError):
@@ -230,7 +236,13 @@ class ImageStore:
             infos = []
             for image in found:
                 names = self.permitted(image.references, is_verified=True)
-                info = self.register(image.config_raw, references=names, manifest_raw=image.manifest_raw)
+                info = self.register(
+                    image.config_raw,
+                    references=names,
+                    manifest_raw=image.manifest_raw,
+                    indexes=image.documents,
+                    is_loaded=True,
+                )
                 self.announce("load", info)
                 infos.append(replace(info, references=tuple(sorted(name.familiar for name in names))))
         self.collect_garbage()
@@ -263,7 +275,8 @@ class ImageStore:
                 raise DigestMismatch(
                     f"the archive received for {name} is not the image {requested[:19]}; check the node that sent it"
                 )
-            if parsed is None:
+            # The leader's second copy of an image has no manifests, so it cannot pass a digest on.
+            if parsed is None or (parsed.digest and not pinned and not images[0].documents):
                 return self.register(images[0].config_raw)
             documents = origin.referring_documents(ids[0], images[0].documents)
             names = origin.names(pinned or parsed, documents)
@@ -273,6 +286,7 @@ class ImageStore:
                 manifest_raw=documents[0] if documents else b"",
                 indexes=documents[1:],
                 tagged_at_unix_ms=tagged_at_unix_ms,
+                is_loaded=not pinned,
             )
         self.announce("pull", info, parsed)
         self.collect_garbage()
@@ -308,6 +322,7 @@ class ImageStore:
         manifest_raw: bytes = b"",
         indexes: Collection[bytes] = (),
         tagged_at_unix_ms: int | None = None,
+        is_loaded: bool = False,
     ) -> ImageInfo:
         """Registers an image whose layers are already stored. Call this inside `ingesting()`.
 
@@ -317,6 +332,7 @@ class ImageStore:
             manifest_raw: the original manifest, if any.
             indexes: the indexes that refer to the manifest. They are kept while a name refers to them.
             tagged_at_unix_ms: when the names were assigned on the node that sent the image; None means now.
+            is_loaded: whether nothing shows that a registry has the digests among the names.
 
         Raises:
             LimitExceeded: the config is too large.
@@ -353,7 +369,7 @@ class ImageStore:
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
             # An image from another node must not take a name that was assigned here more recently.
             names = tuple(name for name in names if table.tagged_at.get(name, 0) <= at_ms)
-            table = table.with_image(entry, names, at_ms)
+            table = table.with_image(entry, names, at_ms, is_loaded=is_loaded)
             index.write(self._table, table, durable=self._durable)
         return self._info(table, entry)
 

@@ -135,6 +135,7 @@ class ImageSummary(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     TAGGED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    LOADED_ORIGINS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"sha256:…" of the image's configuration."""
     created_at_unix_ms: _builtins.int
@@ -155,6 +156,12 @@ class ImageSummary(_message.Message):
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def loaded_origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Only in an ImageInspectResult, and only if the digests in `references` came from an archive instead of a registry:
+        the manifest and the indexes that lead from them to `id`.
+        """
+
     def __init__(
         self,
         *,
@@ -169,10 +176,11 @@ class ImageSummary(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         tagged_at_unix_ms: _builtins.int = ...,
         unconfirmed: _builtins.bool = ...,
+        loaded_origins: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "id", b"id", "labels", b"labels", "node_hostname", b"node_hostname", "node_id", b"node_id", "platform", b"platform", "references", b"references", "size_bytes", b"size_bytes", "tagged_at_unix_ms", b"tagged_at_unix_ms", "unconfirmed", b"unconfirmed", "unique_bytes", b"unique_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "id", b"id", "labels", b"labels", "loaded_origins", b"loaded_origins", "node_hostname", b"node_hostname", "node_id", b"node_id", "platform", b"platform", "references", b"references", "size_bytes", b"size_bytes", "tagged_at_unix_ms", b"tagged_at_unix_ms", "unconfirmed", b"unconfirmed", "unique_bytes", b"unique_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import os
+import tarfile
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -10,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from cluster.node_registry import busybox_image, registry_on_first_node
-from cluster.playground_driver import Playground, on_node, unique_subnet
+from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
+from unit.images.archives import oci_layout
 from unit.images.registries import DOCKER_REGISTRY
 
 EVERYWHERE = """
@@ -154,3 +157,25 @@ def test_the_image_tagged_last_is_deployed(separate_stores: Playground, tmp_path
     build("6", "node-2")
     separate_stores.orch("image", "push", "--to-cluster", "--node", "node-1", "same:1")
     assert set(image_ids_by_node(separate_stores, "same:1").values()) == {chosen}
+
+
+@pytest.mark.long
+def test_an_image_loaded_by_digest_gets_a_second_copy(
+    separate_stores: Playground, tmp_path: Path, busybox: str
+) -> None:
+    """No registry has it. It reaches further nodes, and deploying again does not change its pin."""
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w", dereference=True) as files:
+        files.add(busybox, "bin/sleep")
+    archive = tmp_path / "offline.tar"
+    archive.write_bytes(oci_layout([layer.getvalue()], "offline@", nested=True))
+    name = separate_stores.orch("image", "load", "--node", "node-3", str(archive)).stdout.split()[-1]
+    everywhere = EVERYWHERE.replace("IMAGE", name).replace("command: [sleep", "entrypoint: [/bin/sleep")
+    separate_stores.deploy("offline", everywhere.replace("replicas: 3", "replicas: 0"))
+    pin = separate_stores.services()["offline_web"].spec.task.container.image_digest
+    listing = ("image", "ls", "--no-trunc", "--format", "{{.Node}} {{.ID}}")
+    wait_for(lambda: separate_stores.orch(*listing).stdout.count(pin) == 2, "the second copy", 30)
+    for _ in range(2):
+        separate_stores.deploy("offline", everywhere)
+        assert separate_stores.services()["offline_web"].spec.task.container.image_digest == pin
+    separate_stores.orch("stack", "rm", "offline")

@@ -69,6 +69,7 @@ class ImageCalls:
         image = self._store.resolve(call.reference)
         summary = image_summary(image, self._node())
         summary.tagged_at_unix_ms = self._store.tagged_at_unix_ms(call.reference)
+        summary.loaded_origins.extend(self._store.loaded_origins(image))
         config_json = write_config(self._store.document(image))
         layers = [self._store.layers.get(chain_id) for chain_id in image.chain_ids]
         return calls.ImageInspectResult(

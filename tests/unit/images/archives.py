@@ -86,7 +86,10 @@ def oci_layout(
     corrupt: bool = False,
     platforms: tuple[str, ...] = (),
 ) -> bytes:
-    """Returns an OCI image layout. `nested` adds a platform index, and `corrupt` corrupts the last layer."""
+    """Returns an OCI image layout. `nested` adds a platform index, and `corrupt` corrupts the last layer.
+
+    A name that ends in ``@`` gets the image's digest.
+    """
     files: dict[str, bytes] = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
 
     def blob(raw: bytes, media_type: str, **more: Any) -> dict[str, Any]:
@@ -108,6 +111,8 @@ def oci_layout(
         ours = {**top, "platform": {"os": "linux", "architecture": ARCHITECTURE}}
         index = json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*others, ours]}).encode()
         top = blob(index, OCI_INDEX, annotations=annotations)
+    if name.endswith("@"):
+        annotations["io.containerd.image.name"] += top["digest"]
     if corrupt:
         path = f"blobs/sha256/{digest(blobs[-1])[7:]}"
         raw = bytearray(files[path])

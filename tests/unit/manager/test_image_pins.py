@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import itertools
+import json
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
+from orch_images.reference import parse
+from orch_images.store import ImageStore
 from orch_manager.api.stacks.images import Pin, ResolvedImages, resolve_images
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.image_sources import mark_unconfirmed
@@ -16,6 +21,7 @@ from orch_proto.node_pb2 import ImageInspectResult, ImageSummary, NodeCall, Node
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from orch_rpc.errors import FailedPrecondition
+from unit.images.archives import oci_layout
 
 IMAGE_ID = f"sha256:{'a' * 64}"
 INDEX, MANIFEST = f"r.example/web@sha256:{'1' * 64}", f"r.example/web@sha256:{'2' * 64}"
@@ -185,3 +191,44 @@ def test_a_source_that_is_down_causes_a_warning(name: str, source: str, *, is_wa
     calls.down = [Node(image_sources=[source], description={"hostname": "builder"})]
     facts = asyncio.run(resolve_images(calls, {name: ""}, what="cannot deploy", existing={}))
     assert ["(builder)" in warning for warning in facts.warnings] == [True] * is_warned
+
+
+def load_by_digest(store: ImageStore, *, nested: bool = False) -> str:
+    """Loads an archive that names its image by digest, and returns that name."""
+    (loaded,) = store.load(io.BytesIO(oci_layout([], "r.example/web@", nested=nested)))
+    return loaded.references[0]
+
+
+def inspected(store: ImageStore, name: str) -> ImageSummary:
+    info = store.resolve(name)
+    return ImageSummary(id=info.id, references=info.references, loaded_origins=store.loaded_origins(info))
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_an_image_loaded_by_digest_is_pinned_by_id(tmp_path: Path, *, nested: bool) -> None:
+    """No registry need have it, and the leader copies and saves only what is pinned by ID."""
+    store = ImageStore(tmp_path, durable=False)
+    name = load_by_digest(store, nested=nested)
+    image_id = store.tag(name, "r.example/web:1").id
+    for reference in (name, "r.example/web:1"):
+        assert found(inspected(store, reference), name=reference).pins == {reference: Pin(image_id)}
+
+
+def test_a_pulled_digest_stays_a_registrys(tmp_path: Path) -> None:
+    """It does not matter whether the image is also loaded before or after the pull."""
+    store = ImageStore(tmp_path, durable=False)
+    name = load_by_digest(store)
+    with store.ingesting():
+        store.register(store.config_raw(store.resolve(name)), references=[parse(name)])
+    load_by_digest(store)
+    assert found(inspected(store, name), name=name).pins == {name: Pin(name)}
+
+
+def test_a_node_cannot_pass_off_its_image_as_a_loaded_digest(tmp_path: Path) -> None:
+    """The digest stays the pin, so every other node verifies it."""
+    store = ImageStore(tmp_path, durable=False)
+    name = load_by_digest(store)
+    forged = inspected(store, name)
+    forged.id = IMAGE_ID
+    forged.loaded_origins.append(json.dumps({"config": {"digest": IMAGE_ID}}).encode())
+    assert found(forged, name=name).pins == {name: Pin(name)}

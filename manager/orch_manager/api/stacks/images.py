@@ -7,6 +7,8 @@ Only if that fails are the other nodes queried. Images from a registry are pinne
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -253,11 +255,30 @@ def _pin(reference: str, image: ImageSummary) -> str:
     repository = reference.partition("@")[0]
     if ":" in repository.rpartition("/")[2]:
         repository = repository.rpartition(":")[0]
+    if image.loaded_origins and _may_pin_by_id(reference, image):
+        return image.id
     if "@" in reference:
         # Each node verifies the digest itself. Another index that lists the image may list others too.
         return f"{repository}@{reference.partition('@')[2]}"
     pins = (name for name in image.references if name.startswith(f"{repository}@") and can_pin(reference, name))
     return next(pins, image.id)
+
+
+def _may_pin_by_id(reference: str, image: ImageSummary) -> bool:
+    """Returns whether a loaded image is what a reference means. Not even a trusted node may redefine a digest."""
+    if "@" not in reference:
+        return True
+    documents = {f"sha256:{hashlib.sha256(raw).hexdigest()}": raw for raw in image.loaded_origins}
+    pending = [reference.partition("@")[2]]
+    try:
+        while pending:
+            document = json.loads(documents.pop(pending.pop(), b"{}"))
+            if document.get("config", {}).get("digest") == image.id:
+                return True
+            pending += [entry["digest"] for entry in document.get("manifests", ())]
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return False
+    return False
 
 
 async def resolve_in_registry(
@@ -346,12 +367,15 @@ async def _find(calls: NodeCallClient, nodes: Sequence[Node], reference: str) ->
     images = []
     async for responses in calls.call_in_waves(nodes, call):
         claimed = (response.result.image_inspect.image for response in responses)
-        images += [
-            each for each in claimed if each.id.startswith("sha256:") and can_pin(reference, _pin(reference, each))
-        ]
+        images += [each for each in claimed if _may_answer(reference, each)]
         if any(image.id == name for image in images):
             break
     return images
+
+
+def _may_answer(reference: str, image: ImageSummary) -> bool:
+    # `_pin` itself keeps a digest from being replaced.
+    return image.id.startswith("sha256:") and ("@" in reference or can_pin(reference, _pin(reference, image)))
 
 
 def _known_id(reference: str, running: Mapping[str, Pin]) -> str:
@@ -362,4 +386,7 @@ def _known_id(reference: str, running: Mapping[str, Pin]) -> str:
 def _known_or_all(reference: str, images: list[ImageSummary], running: Mapping[str, Pin]) -> list[ImageSummary]:
     """Returns those of the untrusted nodes' images that the ID or the running stack vouches for, or else all."""
     known_id = _known_id(reference, running)
-    return [ImageSummary(id=image.id, platform=image.platform) for image in images if image.id == known_id] or images
+    known = (image for image in images if image.id == known_id)
+    return [
+        ImageSummary(id=each.id, platform=each.platform, loaded_origins=each.loaded_origins) for each in known
+    ] or images
