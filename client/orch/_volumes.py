@@ -25,6 +25,7 @@ from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, Unavailable, from_call_error
+from orch_support.text import first_few
 
 #: The maximum number of tasks listed when a volume is in use.
 _USERS_SHOWN: Final = 3
@@ -324,6 +325,5 @@ def _require_unused(copies: Sequence[LocalVolume], what: str) -> None:
     if any(copy.is_held for copy in copies):
         raise FailedPrecondition(what, "it is being moved or restored", "try again when that has finished")
     if users := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
-        more = f" and {len(users) - _USERS_SHOWN} more" if len(users) > _USERS_SHOWN else ""
-        why = f"it is used by {', '.join(users[:_USERS_SHOWN])}{more}"
+        why = f"it is used by {first_few(users, _USERS_SHOWN)}"
         raise FailedPrecondition(what, why, "remove the container or service first, or scale it to 0")

@@ -14,6 +14,7 @@ from orch_proto.objects_pb2 import Cluster, EngineDescription, Node, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_proto.version import VERSION
+from orch_support.text import first_few
 
 #: The form of the state that this version writes. A manager converts older forms, and rejects newer ones.
 SCHEMA_VERSION: Final = 2
@@ -83,8 +84,7 @@ def with_versions(nodes: Sequence[Node]) -> str:
         f"{node.description.hostname or node.id} ({node.description.engine.version or 'never connected'})"
         for node in nodes
     )
-    rest = f" and {len(names) - _NAMED_NODES} more" if len(names) > _NAMED_NODES else ""
-    return ", ".join(names[:_NAMED_NODES]) + rest
+    return first_few(names, _NAMED_NODES)
 
 
 def prefix_covers(prefix: str, name: str) -> bool:

@@ -2,7 +2,7 @@
 
 import difflib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 _MAX_DIGITS = 20  # enough for 64 bits
@@ -25,6 +25,12 @@ def base_name(path: str) -> str:
 def counted(number: int, noun: str) -> str:
     """Returns ``1 replica`` or ``2 replicas``."""
     return f"1 {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def first_few(names: Sequence[str], count: int, separator: str = ", ") -> str:
+    """Returns up to `count` names, such as ``web, db and 3 more``."""
+    shown = separator.join(names[:count])
+    return f"{shown} and {len(names) - count} more" if len(names) > count else shown
 
 
 def format_duration(seconds: float) -> str:

@@ -14,7 +14,7 @@ from orch_cli.output.listing import Column, Listing, add_list_options, labels_te
 from orch_cli.output.units import format_ago, format_size, format_time
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume, PruneFilter
-from orch_support.text import natural_key
+from orch_support.text import first_few, natural_key
 
 _USERS_SHOWN: Final = 4
 
@@ -34,8 +34,7 @@ def _shows_sizes(arguments: argparse.Namespace) -> bool:
 
 def _users(volume: LocalVolume) -> str:
     users = sorted(volume.users or volume.used_by, key=natural_key)
-    more = f" and {len(users) - _USERS_SHOWN} more" if len(users) > _USERS_SHOWN else ""
-    return ", ".join(users[:_USERS_SHOWN]) + more
+    return first_few(users, _USERS_SHOWN)
 
 
 def _size(volume: LocalVolume) -> str:

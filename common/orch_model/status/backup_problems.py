@@ -13,6 +13,7 @@ from orch_model.backups.repositories import STATE, subject_of, volume_of
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
 from orch_proto.backups_pb2 import BackupRecord
+from orch_support.text import first_few
 
 #: The key of the one problem for all backups that fail because of the target.
 BROKEN_TARGET: Final = "cluster/backups/target"
@@ -61,9 +62,7 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
-    names = ", ".join(subject_of(record.id) for record in records[:_NAMED])
-    if len(records) > _NAMED:
-        names += f" and {len(records) - _NAMED} more"
+    names = first_few([subject_of(record.id) for record in records], _NAMED)
     latest = max(records, key=lambda record: record.meta.updated_at_unix_ms).failure
     advice = sentence(latest.advice)
     if latest.code == Cause.DENIED:

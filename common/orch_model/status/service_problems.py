@@ -43,7 +43,7 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_CANARY, WAIT_REASON_STOPPED_ROLLOUT, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
-from orch_support.text import counted
+from orch_support.text import counted, first_few
 
 _NAMED_SERVICES: Final = 5
 _FAILURES: Final = (TASK_STATE_FAILED, TASK_STATE_REJECTED)
@@ -76,16 +76,13 @@ def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             by_stack.setdefault(snapshot.stack_name(service), []).append(service)
     for stack, services in by_stack.items():
         names = sorted(service.spec.annotations.name for service in services)
-        others = len(names) - _NAMED_SERVICES
         yield ClusterProblem(
             key=f"stack/{stack}/stopped",
             severity=Severity.WARNING,
             kind="stack",
             name=stack,
             summary=f"has {counted(len(names), 'stopped service')}",
-            cause="orch stack stop holds "
-            + ", ".join(names[:_NAMED_SERVICES])
-            + (f" and {others} more" if others > 0 else ""),
+            cause=f"orch stack stop holds {first_few(names, _NAMED_SERVICES)}",
             advice=f"When the maintenance is over, run `orch stack start {quote(stack)}`.",
             command=f"orch stack services {quote(stack)}",
             since_unix_ms=min(service.stopped_since_unix_ms for service in services),

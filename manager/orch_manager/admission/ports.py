@@ -22,6 +22,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ServiceSpec
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PORT_PROTOCOL_UDP, PortConfig, PublishMode
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import FailedPrecondition
+from orch_support.text import first_few
 
 ROUTE_PORTS: Final = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
 #: A node chooses the text that describes a program.
@@ -210,4 +211,4 @@ def describe_programs(answers: Sequence[NodeResponse], number: int) -> str:
         for answer in answers
         if (trial := answer.result.ports_try.trials[number]).holder
     ]
-    return ", ".join(holders[:3]) + (f" and {len(holders) - 3} more" if len(holders) > 3 else "")
+    return first_few(holders, 3)

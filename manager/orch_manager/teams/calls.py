@@ -52,6 +52,7 @@ from orch_proto.specs_pb2 import Team
 from orch_rpc.caller_categories import is_admin
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfDate
+from orch_support.text import first_few
 
 _UINT64_MAX: Final = 2**64 - 1
 #: How many objects an error names.
@@ -329,6 +330,4 @@ def _how_to_fit(reader: StoreReader, team: Team, old: Team) -> str:
 
 
 def _listed(items: Iterable[str]) -> str:
-    ordered = sorted(items)
-    rest = f" and {len(ordered) - _NAMED} more" if len(ordered) > _NAMED else ""
-    return "; ".join(ordered[:_NAMED]) + rest
+    return first_few(sorted(items), _NAMED, "; ")

@@ -39,6 +39,7 @@ from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
+from orch_support.text import first_few
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +90,7 @@ def rejected_users(reader: StoreReader, volumes: Collection[str], node_id: str, 
 def names(tasks: Sequence[Task]) -> str:
     """Lists the first few tasks for a message."""
     found = sorted({task.service_name if is_standalone(task) else slot_name(task) for task in tasks})
-    return ", ".join(found[:3]) + (f" and {len(found) - 3} more" if len(found) > 3 else "")
+    return first_few(found, 3)
 
 
 def writers(reader: StoreReader, volume: str, node_id: str) -> list[Task]:
