@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Callable, Mapping
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.errors import RelayFailed
-from orch_agent.observability.log_order import merge_by_time
-from orch_agent.task import log_reader as container_logs
+from orch_agent.logs import log_reader as container_logs
+from orch_agent.logs.log_order import merge_by_time
 from orch_agent.task.controller import TaskController
 from orch_agent.task.storage import TaskStorage
 from orch_model.access.paths import is_task_id

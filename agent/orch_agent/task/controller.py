@@ -22,6 +22,7 @@ from typing import Any
 from orch_agent.client_threads import run_for_stack
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.faults import FaultBoundary
+from orch_agent.logs.log_reader import last_output
 from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.connection_draining import ConnectionDrain
@@ -31,7 +32,6 @@ from orch_agent.task.device_hooks import DeviceHooks
 from orch_agent.task.health_monitor import HealthMonitor
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
-from orch_agent.task.log_reader import last_output
 from orch_agent.task.pods import PodLink
 from orch_agent.task.preparation import PreparedTask
 from orch_agent.task.record import TaskRecord

@@ -6,9 +6,9 @@ import json
 import os
 from pathlib import Path
 
+from orch_agent.logs import log_reader
+from orch_agent.logs.log_reader import LogEntry, LogReader
 from orch_agent.network.desired_state import LocalNode
-from orch_agent.task import log_reader
-from orch_agent.task.log_reader import LogEntry, LogReader
 from orch_images import digests, reference
 from orch_images.model import ConfigDocument, ImageConfig, write_config
 from orch_images.store import ImageStore

@@ -15,9 +15,9 @@ import pytest
 from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
 from orch_agent.image_jobs.messages import JobResult
+from orch_agent.logs import log_reader
 from orch_agent.session.client import SessionClient
 from orch_agent.session.image_streams import ImageStreams
-from orch_agent.task import log_reader
 from orch_agent.task.setup.templates import FileRenderer
 from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.merged import MergedTree, Node

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.task.log_reader import stream_records
+from orch_agent.logs.log_reader import stream_records
 from orch_kernel import KernelError, inotify
 from orch_runtime.supervisor.log_writer import LogFile
 from orch_support.cancellation import TaskGroup
@@ -22,7 +22,7 @@ from unit.agent.samples import line, options
 
 @pytest.fixture(autouse=True)
 def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orch_agent.task.log_reader.FOLLOW_INTERVAL_S", 0.002)
+    monkeypatch.setattr("orch_agent.logs.log_reader.FOLLOW_INTERVAL_S", 0.002)
 
 
 @asynccontextmanager

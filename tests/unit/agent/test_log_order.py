@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 
-from orch_agent.observability.log_order import merge_by_time
+from orch_agent.logs.log_order import merge_by_time
 from orch_proto.node_pb2 import LogLine
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from orch_agent.task.log_reader import LogReader, log_files, parse_record, stream_records
+from orch_agent.logs.log_reader import LogReader, log_files, parse_record, stream_records
 from unit.agent.samples import line, options, read_records
 
 

@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from orch_agent.task.log_watcher import LogWatcher
+from orch_agent.logs.log_watcher import LogWatcher
 from orch_proto import defaults
 from orch_proto import node_pb2 as node_calls
 from orch_support.loggers import report_damage

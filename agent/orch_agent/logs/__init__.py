@@ -1,0 +1,1 @@
+"""The logs of tasks: reading, searching and keeping them."""
