@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from orch_model.status.problem import Repair, RepairKind
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import RELEASE_OUTCOME_ROLLED_BACK, RELEASE_OUTCOME_SUCCEEDED, Stack
 from orch_proto.specs_pb2 import StackSpec
@@ -93,7 +94,7 @@ def test_a_rollback_that_strands_a_dependant_ends_the_release() -> None:
             await asyncio.sleep(10)
             assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_ROLLED_BACK
             assert [each.command for each in problems(cluster).values()] == ["orch stack rollback shop"]
-            assert [(each.rolls_back, each.stack) for each in problems(cluster).values()] == [("stack", "shop")]
+            assert [each.repair for each in problems(cluster).values()] == [Repair(RepairKind.ROLL_BACK_STACK, "shop")]
             assert (await client(cluster).stacks.rollback("shop")).restored_version == 1
             await asyncio.sleep(10)
             assert cluster.store.all(Stack)[0].current.outcome == RELEASE_OUTCOME_SUCCEEDED

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from orch_model.status.problem import Repair, RepairKind
 from orch_model.status.problems import Severity
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -114,7 +115,7 @@ def test_a_paused_update_and_a_waiting_service_follow_from_the_failure() -> None
             found = problems(cluster)
             (cause,) = (each for each in found.values() if not each.caused_by)
             assert (cause.name, cause.severity) == ("shop_web", Severity.WARNING)
-            assert found["service/shop_web/update"].rolls_back == "service"
+            assert found["service/shop_web/update"].repair == Repair(RepairKind.ROLL_BACK_SERVICE, "shop_web")
             assert found["service/shop_web/update"].command == "orch service rollback shop_web"
             assert found["service/shop_front/dependency"].caused_by == cause.key
 

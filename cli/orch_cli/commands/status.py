@@ -111,7 +111,7 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
 
 def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
     document = asdict(problem) | {"severity": _STATUSES[problem.severity]}
-    del document["rolls_back"]  # it is for the web page's button
+    del document["repair"]  # it is for the web page's button
     return document
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import Literal
 
 from orch_support.text import format_duration
@@ -18,6 +18,25 @@ class Severity(IntEnum):
 
     WARNING = 1
     CRITICAL = 2
+
+
+class RepairKind(StrEnum):
+    """What a repair does. The values are the names of the web page's actions."""
+
+    ROLL_BACK_SERVICE = "rollback-service"
+    ROLL_BACK_STACK = "rollback-stack"
+    START_STACK = "start-stack"
+    RESTORE_VOLUME = "restore-volume"
+    REMOVE_NODE = "remove-node"
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """A change that may end a problem. It can lose data, so a person must decide on it."""
+
+    kind: RepairKind
+    #: The name of the service, stack or volume, or the ID of the node: a new host may have a dead one's name.
+    target: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +68,8 @@ class ClusterProblem:
     stack: str = ""
     #: The ID of the task that `cause` and `output` are about, if any.
     task_id: str = ""
-    #: What `command` rolls back: "service", "stack", or "" if it is not a rollback.
-    rolls_back: str = field(default="", kw_only=True)
+    #: The change that `advice` or `command` proposes, if the web page can make it.
+    repair: Repair | None = field(default=None, kw_only=True)
 
 
 def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterProblem], bool]) -> list[ClusterProblem]:

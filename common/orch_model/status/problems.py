@@ -10,7 +10,16 @@ from typing import Final, get_args
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
 from orch_model.status.backup_problems import backup_problems
-from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration, expiry, sentence
+from orch_model.status.problem import (
+    ClusterProblem,
+    ProblemKind,
+    Repair,
+    RepairKind,
+    Severity,
+    duration,
+    expiry,
+    sentence,
+)
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
@@ -245,7 +254,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 f"{version.author or 'somebody'} deployed it, and {cause.name} does not work",
                 f"Correct the stack file and deploy it again, or return to version {earlier.number}.",
                 f"orch stack rollback {quote(name)}",
-                rolls_back="stack",
+                repair=Repair(RepairKind.ROLL_BACK_STACK, name),
                 since_unix_ms=version.deployed_at_unix_ms,
                 caused_by=cause.key,
                 stack=name,

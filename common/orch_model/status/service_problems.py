@@ -210,7 +210,7 @@ class _Check:
             cause=finding.cause,
             advice=finding.advice,
             command=finding.command or f"orch explain {quote(self.name)}",
-            rolls_back=finding.rolls_back,
+            repair=finding.repair,
             output=self._snapshot.last_output(finding.task) if finding.task else "",
             since_unix_ms=finding.since_unix_ms,
             caused_by=finding.caused_by,
@@ -479,7 +479,7 @@ class _Check:
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))
         if cause.caused_by and _topic(cause) == "dependency":  # a chain may be too long to nest
-            finding = replace(finding, command=cause.command, rolls_back=cause.rolls_back)
+            finding = replace(finding, command=cause.command, repair=cause.repair)
             return self._problem(replace(finding, caused_by=cause.caused_by))
         return self._problem(replace(finding, command=f"orch explain {quote(cause.name)}", caused_by=cause.key))
 

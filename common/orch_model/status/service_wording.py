@@ -15,7 +15,7 @@ from orch_model.services.constraints import constraints_of, unmet_reason
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
-from orch_model.status.problem import Severity, duration
+from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import loss_advice
 from orch_proto import types_pb2 as types
@@ -43,8 +43,7 @@ class Finding:
     task: Task | None = None
     since_unix_ms: int = 0
     caused_by: str = ""
-    #: What `command` rolls back: "service", "stack", or "" if it is not a rollback.
-    rolls_back: str = ""
+    repair: Repair | None = None
 
 
 def _name(service: Service) -> str:
@@ -53,6 +52,10 @@ def _name(service: Service) -> str:
 
 def _logs_command(service: Service) -> str:
     return f"orch logs --tail 20 {_name(service)}"
+
+
+def _rollback(service: Service) -> Repair:
+    return Repair(RepairKind.ROLL_BACK_SERVICE, service.spec.annotations.name)
 
 
 def fault(service: Service) -> Finding:
@@ -275,7 +278,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
         Severity.WARNING,
         since_unix_ms=status.started_at_unix_ms,
         caused_by=caused_by,
-        rolls_back="service" if should_roll_back else "",
+        repair=_rollback(service) if should_roll_back else None,
     )
 
 
@@ -290,20 +293,20 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
         f"orch stack rollback {stack}" if stack else "",
         since_unix_ms=service.wait.since_unix_ms,
         caused_by=caused_by,
-        rolls_back="stack" if stack else "",
+        repair=Repair(RepairKind.ROLL_BACK_STACK, stack) if stack else None,
     )
 
 
 def failing_requests(service: Service) -> Finding:
     """Describes a new version that has failed for its answers, and has not been rolled back."""
-    stack = service.spec.annotations.labels.get(NAMESPACE_LABEL)
+    stack = service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
     return Finding(
         "update",
         "has a canary that fails requests" if has_canary(service) else "has a new version that fails requests",
         request_failure(service),
         "Roll back, or deploy a corrected version.",
         f"orch stack rollback {stack}" if service.trial.giver_id else f"orch service rollback {_name(service)}",
-        rolls_back="stack" if service.trial.giver_id else "service",
+        repair=Repair(RepairKind.ROLL_BACK_STACK, stack) if service.trial.giver_id else _rollback(service),
         since_unix_ms=service.update_status.started_at_unix_ms,
     )
 

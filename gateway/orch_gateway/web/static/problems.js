@@ -30,11 +30,11 @@ export function underCauses(problems) {
 
 /** The button that undoes the deploy behind a problem, if its command is a rollback. */
 function RollBack({ problem }) {
-  if (!problem.rolls_back) return null;
-  if (problem.rolls_back === "service") {
-    return html`<${ActionButton} action="rollback-service" name=${problem.name} label="Roll back" />`;
+  if (!problem.repair) return null;
+  if (problem.repair.kind === "rollback-service") {
+    return html`<${ActionButton} action="rollback-service" name=${problem.repair.target} label="Roll back" />`;
   }
-  const stack = named(stacks, problem.stack);
+  const stack = named(stacks, problem.repair.target);
   return stack && html`<${RollBackStack} stack=${stack} />`;
 }
 
