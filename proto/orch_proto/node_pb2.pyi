@@ -46,6 +46,32 @@ EXAMINATION_STEP_CLOSE: ExaminationStep.ValueType  # 3
 """Clean up. A node also does this on its own a few seconds after the last step."""
 Global___ExaminationStep: _TypeAlias = ExaminationStep  # noqa: Y015
 
+class _LogNotice:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LogNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LogNotice.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LOG_NOTICE_UNSPECIFIED: _LogNotice.ValueType  # 0
+    LOG_NOTICE_UNREACHABLE: _LogNotice.ValueType  # 1
+    """A node that has some of the tasks does not answer."""
+    LOG_NOTICE_UNSEARCHED: _LogNotice.ValueType  # 2
+    """Another node does not answer. It may have the logs of earlier tasks."""
+    LOG_NOTICE_EXPIRED: _LogNotice.ValueType  # 3
+    """Lines of `service_name` up to `expired_until_unix_ms` have been deleted."""
+
+class LogNotice(_LogNotice, metaclass=_LogNoticeEnumTypeWrapper):
+    """Why an answer lacks lines."""
+
+LOG_NOTICE_UNSPECIFIED: LogNotice.ValueType  # 0
+LOG_NOTICE_UNREACHABLE: LogNotice.ValueType  # 1
+"""A node that has some of the tasks does not answer."""
+LOG_NOTICE_UNSEARCHED: LogNotice.ValueType  # 2
+"""Another node does not answer. It may have the logs of earlier tasks."""
+LOG_NOTICE_EXPIRED: LogNotice.ValueType  # 3
+"""Lines of `service_name` up to `expired_until_unix_ms` have been deleted."""
+Global___LogNotice: _TypeAlias = LogNotice  # noqa: Y015
+
 @_typing.final
 class RegistryLogin(_message.Message):
     """Registry credentials: a user name and password, or an identity token."""
@@ -2011,6 +2037,8 @@ class LogLine(_message.Message):
     STREAM_FIELD_NUMBER: _builtins.int
     LINE_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    NOTICE_FIELD_NUMBER: _builtins.int
+    EXPIRED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     service_name: _builtins.str
     slot: _builtins.int
@@ -2022,6 +2050,9 @@ class LogLine(_message.Message):
     line: _builtins.bytes
     skipped: _builtins.int
     """In the notice that `LogsOptions.backlog_lines` causes: the number of lines that it stands for."""
+    notice: Global___LogNotice.ValueType
+    """Set in the manager's notices, which have no task. `line` says the same in words."""
+    expired_until_unix_ms: _builtins.int
     def __init__(
         self,
         *,
@@ -2034,14 +2065,107 @@ class LogLine(_message.Message):
         stream: _builtins.str = ...,
         line: _builtins.bytes = ...,
         skipped: _builtins.int = ...,
+        notice: Global___LogNotice.ValueType = ...,
+        expired_until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["line", b"line", "node_hostname", b"node_hostname", "node_id", b"node_id", "service_name", b"service_name", "skipped", b"skipped", "slot", b"slot", "stream", b"stream", "task_id", b"task_id", "timestamp_unix_ns", b"timestamp_unix_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired_until_unix_ms", b"expired_until_unix_ms", "line", b"line", "node_hostname", b"node_hostname", "node_id", b"node_id", "notice", b"notice", "service_name", b"service_name", "skipped", b"skipped", "slot", b"slot", "stream", b"stream", "task_id", b"task_id", "timestamp_unix_ns", b"timestamp_unix_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LogLine: _TypeAlias = LogLine  # noqa: Y015
+
+@_typing.final
+class LogSelector(_message.Message):
+    """Selects the logs of services on a node by their records. A log must match every field that is set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    ID_PREFIX_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    service_name: _builtins.str
+    stack: _builtins.str
+    slot: _builtins.str
+    """A number, or the node's ID for a global service."""
+    id_prefix: _builtins.str
+    """The start of the ID of the task or of its service."""
+    owner: _builtins.str
+    """The team, as `orch_model.access.teams.team_identity` writes it."""
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        service_name: _builtins.str = ...,
+        stack: _builtins.str = ...,
+        slot: _builtins.str = ...,
+        id_prefix: _builtins.str = ...,
+        owner: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id_prefix", b"id_prefix", "owner", b"owner", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogSelector: _TypeAlias = LogSelector  # noqa: Y015
+
+@_typing.final
+class LogSummary(_message.Message):
+    """What a node has found for a LogsCall."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MATCHED_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def matched(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The positions of the selectors that match a log, even an expired one."""
+
+    @_builtins.property
+    def expired(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogExpiry]: ...
+    def __init__(
+        self,
+        *,
+        matched: _abc.Iterable[_builtins.int] | None = ...,
+        expired: _abc.Iterable[Global___LogExpiry] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "matched", b"matched"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogSummary: _TypeAlias = LogSummary  # noqa: Y015
+
+@_typing.final
+class LogExpiry(_message.Message):
+    """The time of the newest line of a service that a node has deleted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    service_name: _builtins.str
+    until_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        service_name: _builtins.str = ...,
+        until_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_name", b"service_name", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogExpiry: _TypeAlias = LogExpiry  # noqa: Y015
 
 @_typing.final
 class LogsCall(_message.Message):
@@ -2049,19 +2173,29 @@ class LogsCall(_message.Message):
 
     TASK_IDS_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    SELECTORS_FIELD_NUMBER: _builtins.int
+    WANTS_SUMMARY_FIELD_NUMBER: _builtins.int
+    wants_summary: _builtins.bool
+    """Asks for a summary before the lines, and for empty batches as signs of life. A manager of 0.1.0 knows neither."""
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def options(self) -> Global___LogsOptions: ...
+    @_builtins.property
+    def selectors(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogSelector]:
+        """Further logs, which are not followed."""
+
     def __init__(
         self,
         *,
         task_ids: _abc.Iterable[_builtins.str] | None = ...,
         options: Global___LogsOptions | None = ...,
+        selectors: _abc.Iterable[Global___LogSelector] | None = ...,
+        wants_summary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "task_ids", b"task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "selectors", b"selectors", "task_ids", b"task_ids", "wants_summary", b"wants_summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3254,16 +3388,22 @@ class LogLines(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LINES_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogLine]: ...
+    @_builtins.property
+    def summary(self) -> Global___LogSummary:
+        """Only from a node to the manager."""
+
     def __init__(
         self,
         *,
         lines: _abc.Iterable[Global___LogLine] | None = ...,
+        summary: Global___LogSummary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lines", b"lines"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lines", b"lines", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -173,12 +173,15 @@ class Team(_message.Message):
     RESERVED_NAMES_FIELD_NUMBER: _builtins.int
     RESERVED_IMAGES_FIELD_NUMBER: _builtins.int
     FORMER_PREFIX_FIELD_NUMBER: _builtins.int
+    NAME_REUSED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     tasks: _builtins.int
     """The quota. An absent limit means unlimited."""
     memory_bytes: _builtins.int
     former_prefix: _builtins.str
     """The stack prefix of 0.1.0 that has become this team, such as "shop-". Certificates and sockets still state it."""
+    name_reused_at_unix_ms: _builtins.int
+    """When it took the name of a removed team, or 0 if it is the first with its name."""
     @_builtins.property
     def privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Such as "gpus". A directory is "bind:/PATH" or "bind-ro:/PATH"."""
@@ -225,10 +228,11 @@ class Team(_message.Message):
         reserved_names: _abc.Iterable[_builtins.str] | None = ...,
         reserved_images: _abc.Iterable[_builtins.str] | None = ...,
         former_prefix: _builtins.str = ...,
+        name_reused_at_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_tasks", b"_tasks", "memory_bytes", b"memory_bytes", "tasks", b"tasks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_tasks", b"_tasks", "constraints", b"constraints", "domains", b"domains", "former_prefix", b"former_prefix", "memory_bytes", b"memory_bytes", "name", b"name", "networks", b"networks", "ports", b"ports", "privileges", b"privileges", "reserved_images", b"reserved_images", "reserved_names", b"reserved_names", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_tasks", b"_tasks", "constraints", b"constraints", "domains", b"domains", "former_prefix", b"former_prefix", "memory_bytes", b"memory_bytes", "name", b"name", "name_reused_at_unix_ms", b"name_reused_at_unix_ms", "networks", b"networks", "ports", b"ports", "privileges", b"privileges", "reserved_images", b"reserved_images", "reserved_names", b"reserved_names", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__memory_bytes: _TypeAlias = _typing.Literal["memory_bytes"]  # noqa: Y015
     _WhichOneofArgType__memory_bytes: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes"]  # noqa: Y015

@@ -103,3 +103,8 @@ def has_quota(team: Team) -> bool:
 def first_word(name: str) -> str:
     """Returns the start of a name, by which the administrators' objects share a budget."""
     return _END_OF_WORD.split(name, maxsplit=1)[0] or name[:1]
+
+
+def team_identity(teams: TeamsByName, name: str) -> str:
+    """Returns what tells a team from all others, including those that have had its name or will have it."""
+    return f"{name}/{teams[name].name_reused_at_unix_ms}" if name in teams else name

@@ -91,6 +91,8 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     if request.previous != old:
         raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
     team = _completed(request.team, old)
+    if not old.name and team.name in cluster_of(transaction).former_teams:
+        team.name_reused_at_unix_ms = transaction.now_unix_ms
     _check_settings(transaction, team, old, what)
     if not request.force:
         _check_narrowing(old, team, what)
@@ -209,6 +211,7 @@ def _completed(requested: Team, old: Team) -> Team:
     team.reserved_names[:] = old.reserved_names
     team.reserved_images[:] = old.reserved_images
     team.former_prefix = old.former_prefix
+    team.name_reused_at_unix_ms = old.name_reused_at_unix_ms
     return team
 
 

@@ -157,7 +157,36 @@ LOG_TOTAL_BYTES: Final = _group.add(
     "max-size times max-file", 2048 * MIB, "bytes", "limit", "one task's log; max-size is lowered to fit"
 )
 LOG_FILES_LIMIT: Final = _group.add("largest max-file", 1000, "count", "limit", "each rotation renames every file")
-LOG_MAX_FILES: Final = _group.add("max-file", 3, "count", "default", "rotation is on by default")
+LOG_MAX_FILES: Final = _group.add("max-file", 3, "count", "default", "if only max-size is set")
+LOG_AUTOMATIC_FILES: Final = _group.add(
+    "max-file without either option", 100, "count", "default", "fewer if they exceed half of the node's budget"
+)
+LOG_KEEP_MS: Final = _group.add("age of a node's logs", 7 * 86_400_000, "ms", "default", "`orchd --keep-logs`")
+LOG_BUDGET_BYTES: Final = _group.add(
+    "size of a node's logs", 4096 * MIB, "bytes", "default", "`orchd --keep-logs-size`"
+)
+LOG_BUDGET_PERCENT: Final = _group.add("share of the disk for logs", 10, "%", "default", "if that is less")
+LOG_BUDGET_INODES: Final = _group.add(
+    "files and directories of a node's logs", 40_000, "count", "limit", "a week of a job that runs every minute"
+)
+LOG_FREE_PERCENT: Final = _group.add(
+    "share of the disk that logs leave free", 12, "%", "limit", "unused images are removed before that"
+)
+LOG_FLOOR_PERCENT: Final = _group.add(
+    "share of a full disk that logs keep", 1, "%", "limit", "the newest lines may say what has filled it"
+)
+LOG_EXPIRY_MARKS: Final = _group.add(
+    "slots whose expired logs a node remembers", 2000, "count", "limit", "the team with the most loses its oldest"
+)
+LOG_EXPIRY_NOTICES: Final = _group.add(
+    "notices of expired lines in an answer", 100, "count", "limit", "one for each service"
+)
+LOG_SILENCE_MS: Final = _group.add(
+    "silence of a node that reads logs", 10_000, "ms", "limit", "it then counts as unreachable"
+)
+LOG_SEARCH_MS: Final = _group.add(
+    "wait for a node's next line", 600_000, "ms", "limit", "unless its tasks are being followed"
+)
 LOG_LINE_BYTES: Final = _group.add(
     "longest record in a log file", 16 * KIB, "bytes", "limit", "as in Docker; `orch logs` joins longer lines again"
 )

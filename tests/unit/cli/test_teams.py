@@ -49,7 +49,10 @@ class WithTeams(FakeControl):
 
 def test_inspect_shows_every_setting_on_one_screen(tmp_path: Path) -> None:
     """Only what crosses the team's boundary is marked."""
-    assert {field.name for field, _ in SHOP.ListFields()} == {*Team.DESCRIPTOR.fields_by_name} - {"former_prefix"}
+    assert {field.name for field, _ in SHOP.ListFields()} == {*Team.DESCRIPTOR.fields_by_name} - {
+        "former_prefix",
+        "name_reused_at_unix_ms",
+    }
     text = run(tmp_path, WithTeams(), "team", "inspect", "shop").out
     settings = (*SHOP.domains, *SHOP.networks, *SHOP.constraints, *SHOP.reserved_names, *SHOP.reserved_images)
     for shown in (*settings, "dave", "shop-eu", "/srv/shop", "gpus", "read or deploy", "8000-8099", "0 of 0", "of 8"):
