@@ -1994,6 +1994,8 @@ class LogsOptions(_message.Message):
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     BACKLOG_LINES_FIELD_NUMBER: _builtins.int
+    GREP_FIELD_NUMBER: _builtins.int
+    IGNORE_CASE_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     since_unix_ms: _builtins.int
     """Only lines at or after this time. 0 means no limit."""
@@ -2005,6 +2007,10 @@ class LogsOptions(_message.Message):
     stderr: _builtins.bool
     backlog_lines: _builtins.int
     """While following: if more lines of a task are waiting, the older ones are skipped. 0 means no limit."""
+    grep: _builtins.str
+    """Only lines that contain this fixed text. It applies before `tail_lines`. A node of 0.1.0 ignores it."""
+    ignore_case: _builtins.bool
+    """In `grep`, the letters A to Z match in either case."""
     def __init__(
         self,
         *,
@@ -2015,10 +2021,12 @@ class LogsOptions(_message.Message):
         stdout: _builtins.bool = ...,
         stderr: _builtins.bool = ...,
         backlog_lines: _builtins.int = ...,
+        grep: _builtins.str = ...,
+        ignore_case: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_lines", b"backlog_lines", "follow", b"follow", "since_unix_ms", b"since_unix_ms", "stderr", b"stderr", "stdout", b"stdout", "tail_lines", b"tail_lines", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_lines", b"backlog_lines", "follow", b"follow", "grep", b"grep", "ignore_case", b"ignore_case", "since_unix_ms", b"since_unix_ms", "stderr", b"stderr", "stdout", b"stdout", "tail_lines", b"tail_lines", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,7 +13,7 @@ from cluster.shared_playgrounds import running_playground
 from compatibility.fixtures import PASSWORD, RELEASES, SUBNET, Release, as_json, losses
 from orch._connection.contexts import Context
 from orch_agent.host.membership import NodeStateFile
-from orch_agent.logs.log_reader import parse_record
+from orch_agent.logs.log_records import parse_record
 from orch_agent.observability.usage_history import UsageHistory
 from orch_agent.task.kept_containers import KeptContainers
 from orch_agent.task.record import TaskRecords

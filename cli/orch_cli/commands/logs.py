@@ -36,6 +36,8 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--until", default="", metavar="TIME", help="show lines before this time, and stop following then"
     )
+    parser.add_argument("--grep", default="", metavar="TEXT", help="show only lines that contain this fixed text")
+    parser.add_argument("-i", "--ignore-case", action="store_true", help="with --grep, match A to Z in either case")
     parser.add_argument("-t", "--timestamps", action="store_true", help="show timestamps")
     parser.add_argument("--raw", action="store_true", help="print the exact bytes, without a prefix")
     parser.add_argument("--no-task-ids", action="store_true", help="omit task IDs from the prefix")
@@ -61,6 +63,8 @@ async def _run(arguments: argparse.Namespace) -> int:
         raise UsageError(
             "cannot show logs", "specify either services and tasks, or --stack", "for example: `orch logs NAME`"
         )
+    if arguments.ignore_case and not arguments.grep:
+        raise UsageError("cannot show logs", "--ignore-case needs a text to search for", "add --grep TEXT")
     tail = parse_tail(arguments.tail)
     since, until = parse_time(arguments.since), parse_time(arguments.until)
     out, err = (LineWriter(stream.buffer, arguments, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
@@ -76,6 +80,8 @@ async def _run(arguments: argparse.Namespace) -> int:
                 tail=tail,
                 since_unix_ms=since,
                 until_unix_ms=until,
+                grep=arguments.grep,
+                ignore_case=arguments.ignore_case,
             )
             is_empty = True
             async with aclosing(batches):

@@ -9,7 +9,7 @@ from functools import partial
 
 from orch._node_stream import NodeStream, task_stream
 from orch._objects import Objects, require_lists
-from orch._tasks.logs import read_logs
+from orch._tasks.logs import check_search_text, read_logs
 from orch._tasks.port_forward import forwarding
 from orch._tasks.process import MAX_OUTPUT_BYTES, ExecResult, Process
 from orch._tasks.stats import StatsSample, follow_stats, read_stats
@@ -39,6 +39,8 @@ class Tasks(Objects[Task]):
         tail: int | None = None,
         since_unix_ms: int = 0,
         until_unix_ms: int = 0,
+        grep: str = "",
+        ignore_case: bool = False,
     ) -> AsyncGenerator[LogLine]:
         """Yields the output of tasks from all nodes, in approximate time order.
 
@@ -53,12 +55,21 @@ class Tasks(Objects[Task]):
             tail: start with this many of the latest lines of each task. None means all.
             since_unix_ms: skip the lines before this time.
             until_unix_ms: skip the lines from this time on, and stop following then. 0 means no limit.
+            grep: only the lines that contain this fixed text. The nodes search, and `tail` counts the matches.
+            ignore_case: in `grep`, the letters A to Z match in either case.
 
         Raises:
             NotFound: a target does not exist.
         """
         batches = self.log_batches(
-            *targets, stack=stack, follow=follow, tail=tail, since_unix_ms=since_unix_ms, until_unix_ms=until_unix_ms
+            *targets,
+            stack=stack,
+            follow=follow,
+            tail=tail,
+            since_unix_ms=since_unix_ms,
+            until_unix_ms=until_unix_ms,
+            grep=grep,
+            ignore_case=ignore_case,
         )
         async with aclosing(batches):
             async for batch in batches:
@@ -73,6 +84,8 @@ class Tasks(Objects[Task]):
         tail: int | None = None,
         since_unix_ms: int = 0,
         until_unix_ms: int = 0,
+        grep: str = "",
+        ignore_case: bool = False,
         stdout: bool = True,
         stderr: bool = True,
         reconnect: bool = True,
@@ -84,11 +97,14 @@ class Tasks(Objects[Task]):
         waiting for a manager. With `backlog`, following keeps up with any task: if more than this many of its lines are
         waiting, a remark replaces the older ones, and has their number in ``skipped``.
         """
+        check_search_text(grep)
         options = calls.LogsOptions(
             follow=follow,
             tail_lines=-1 if tail is None else tail,
             since_unix_ms=since_unix_ms,
             until_unix_ms=until_unix_ms,
+            grep=grep,
+            ignore_case=ignore_case,
             stdout=stdout,
             stderr=stderr,
             backlog_lines=backlog,

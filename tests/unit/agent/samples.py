@@ -6,8 +6,9 @@ import json
 import os
 from pathlib import Path
 
-from orch_agent.logs import log_reader
-from orch_agent.logs.log_reader import LogEntry, LogReader
+from orch_agent.logs.log_files import LogReader
+from orch_agent.logs.log_records import LogEntry
+from orch_agent.logs.log_selection import Selection
 from orch_agent.network.desired_state import LocalNode
 from orch_images import digests, reference
 from orch_images.model import ConfigDocument, ImageConfig, write_config
@@ -43,6 +44,6 @@ def options(**fields: object) -> calls.LogsOptions:
 
 def read_records(path: Path, request: calls.LogsOptions) -> list[LogEntry]:
     reader = LogReader(path)
-    found = list(log_reader.matching_records(reader, request))
+    found = list(filter(None, Selection(reader, request).existing()))
     reader.close()
     return found

@@ -10,7 +10,7 @@ import pytest
 from orch import OrchError
 from orch._connection.contexts import Context, ContextStore
 from orch_agent.host.membership import NodeMembership, NodeStateFile
-from orch_agent.logs.log_reader import parse_record
+from orch_agent.logs.log_records import parse_record
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.store import VolumeStore

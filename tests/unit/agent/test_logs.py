@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from orch_agent.logs.log_reader import LogReader, log_files, parse_record, stream_records
+from orch_agent.logs.log_files import LogReader, log_files
+from orch_agent.logs.log_reader import stream_records
+from orch_agent.logs.log_records import parse_record
 from unit.agent.samples import line, options, read_records
 
 
@@ -48,8 +50,8 @@ def test_a_missing_log_is_empty(tmp_path: Path) -> None:
 
 def read_lines(reader: LogReader) -> list[bytes]:
     found: list[bytes] = []
-    while (records := reader.read()) is not None:
-        found += [record.line for record in records]
+    while (block := reader.read()) is not None:
+        found += [record.line for record in map(parse_record, block.records()) if record]
     return found
 
 
@@ -121,6 +123,8 @@ def test_a_follower_with_a_backlog_skips_older_lines(tmp_path: Path) -> None:
         over, bursts, seen = asyncio.Event(), [50_000, 2], []
         async for records in stream_records(path, options(follow=True, stdout=True, backlog_lines=2), over):
             seen += [(record.line, record.skipped) for record in records]
+            if seen[-1][0] not in {b"first\n", b"1\n", b"49999\n"}:
+                continue  # A burst may arrive in several chunks.
             if bursts:
                 with path.open("a") as handle:
                     handle.writelines(line(f"{number}\n", 2) for number in range(bursts.pop()))

@@ -1,0 +1,164 @@
+"""Reads the files of a log in blocks, while they grow and rotate."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple
+
+#: Holds the longest record, and fits into a processor's cache.
+READ_BYTES = 256 * 1024
+_OPEN_ATTEMPTS: Final = 20
+
+
+class Block(NamedTuple):
+    """Whole records, which are the bytes of `data` before `end`. Cutting off the rest would copy them."""
+
+    data: bytes
+    end: int
+
+    def records(self) -> list[bytes]:
+        """Returns the records, unparsed."""
+        return self.data.split(b"\n")[:-1]
+
+
+def log_files(path: Path) -> list[Path]:
+    """Returns a log's files, oldest first: ``log.2``, ``log.1``, ``log``."""
+    return [_numbered(path, number) for number in _numbers(path)]
+
+
+def _numbered(path: Path, number: int) -> Path:
+    return path.with_name(f"{path.name}.{number}") if number else path
+
+
+def _numbers(path: Path) -> list[int]:
+    """Returns the numbers of a log's files, oldest first. During a rotation they have a gap."""
+    try:
+        names = [file.name.rpartition(".") for file in path.parent.iterdir()]
+    except OSError:
+        return [0]
+    rotated = {int(suffix) for stem, _, suffix in names if stem == path.name and suffix.isdecimal()}
+    return sorted({0, *rotated}, reverse=True)
+
+
+class LogReader:
+    """Reads a log sequentially, across rotated files and as it grows.
+
+    The reader keeps its current file open, so a slow reader continues where it left off even after the file is renamed.
+    It misses any files that were deleted before it reached them.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._handle: BinaryIO | None = None
+        #: The number that the current file had when it was opened.
+        self._number = 0
+        self._offset = 0
+        #: How many bytes it has read or skipped.
+        self.passed_bytes = 0
+
+    def close(self) -> None:
+        """Closes the current file. A further read starts with the oldest one."""
+        if self._handle is not None:
+            self._handle.close()
+            self._handle = None
+
+    def size_bytes(self) -> int:
+        """Returns the size of all files."""
+        return sum(status.st_size for status in self._list().values())
+
+    def start_before_end(self, distance_bytes: int) -> None:
+        """Moves to the first record within a distance of the log's end."""
+        self.close()
+        for number, status in reversed(self._list().items()):
+            if status.st_size > distance_bytes:
+                if self._open(number, lambda: self._inode(number) == status.st_ino):  # noqa: B023 -- called at once
+                    self._offset = status.st_size - distance_bytes
+                    self._offset += self.peek(0, READ_BYTES).find(b"\n") + 1
+                return
+            distance_bytes -= status.st_size
+
+    def peek(self, distance_bytes: int, size_bytes: int) -> bytes:
+        """Returns bytes that lie ahead in the current file."""
+        return os.pread(self._handle.fileno(), size_bytes, self._offset + distance_bytes) if self._handle else b""
+
+    def skip(self, size_bytes: int) -> None:
+        """Moves ahead in the current file."""
+        self._offset += size_bytes
+        self.passed_bytes += size_bytes
+
+    def read(self) -> Block | None:
+        """Returns the next records, or None if no more are available yet."""
+        while True:
+            if block := self._read_block():
+                return block
+            if self._handle is not None and self._is_current(0):
+                if os.fstat(self._handle.fileno()).st_size >= self._offset:
+                    return None
+                self._offset = 0  # A log that is limited to one file is truncated when it is full.
+            elif block := self._read_block():  # The file may have grown just before it was rotated.
+                return block
+            elif not self._open_next_file():
+                return None
+
+    def _read_block(self) -> Block | None:
+        data = self.peek(0, READ_BYTES)
+        end = data.rfind(b"\n") + 1
+        if not end and len(data) < READ_BYTES:
+            return None
+        self.skip(end or len(data))  # Only damage is that long without a newline.
+        return Block(data, end)
+
+    def _open_next_file(self) -> bool:
+        """Opens the file after the current one, or the oldest file if the current one was deleted."""
+        # A rotation renames the oldest file first. So while this file has its name, the next one has too.
+        if self._number and self._open(self._number - 1, lambda: self._is_current(self._number)):
+            return True
+        for _ in range(_OPEN_ATTEMPTS):
+            inodes = self._inodes()
+            own = self._current_inode()
+            current = min((number for number, inode in inodes.items() if inode == own), default=math.inf)
+            newer = [number for number in inodes if number < current]
+            if not newer:
+                return False
+            if self._open(newer[0], lambda: self._inodes() == inodes):  # noqa: B023 -- called at once
+                return True
+        return False
+
+    def _open(self, number: int, is_unmoved: Callable[[], bool]) -> bool:
+        """Makes a file the current one, if `is_unmoved` confirms that no rotation has given its name to another."""
+        try:
+            handle = _numbered(self.path, number).open("rb", buffering=0)
+        except FileNotFoundError:
+            return False
+        if not is_unmoved():
+            handle.close()
+            return False
+        self.close()
+        self._handle, self._number, self._offset = handle, number, 0
+        return True
+
+    def _list(self) -> dict[int, os.stat_result]:
+        files = {}
+        for number in _numbers(self.path):
+            with suppress(FileNotFoundError):  # Not created yet, or being renamed.
+                files[number] = _numbered(self.path, number).stat()
+        return files
+
+    def _inodes(self) -> dict[int, int]:
+        return {number: status.st_ino for number, status in self._list().items()}
+
+    def _inode(self, number: int) -> int | None:
+        try:
+            return _numbered(self.path, number).stat().st_ino
+        except FileNotFoundError:
+            return None
+
+    def _current_inode(self) -> int | None:
+        return os.fstat(self._handle.fileno()).st_ino if self._handle else None
+
+    def _is_current(self, number: int) -> bool:
+        return self._handle is not None and self._inode(number) == self._current_inode()

@@ -1,0 +1,92 @@
+"""The records of a log file, in Docker's json-file format."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+import msgspec
+
+from orch_agent.logs.log_files import Block
+from orch_proto import defaults
+
+_TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
+
+
+@dataclass(frozen=True, slots=True)
+class LogEntry:
+    """One line of a container's output. If it has no trailing newline, it continues in the stream's next record."""
+
+    timestamp_unix_ns: int
+    stream: str
+    line: bytes
+    #: In a notice: the number of lines that it stands for.
+    skipped: int = 0
+
+
+class _Record(msgspec.Struct):
+    """A line of a log file."""
+
+    log: str
+    stream: str
+    time: str
+
+
+def parse_record(raw: bytes) -> LogEntry | None:
+    """Parses one line of a log file. Returns None if the line is truncated or malformed."""
+    try:
+        # Output that is not UTF-8 is stored as lone surrogates, which msgspec's own parser refuses.
+        record = msgspec.convert(json.loads(raw), _Record)
+        match = _TIME.match(record.time)
+        if match is None:
+            return None
+        seconds = int(datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp())
+        line = record.log.encode("utf-8", "surrogateescape")
+    except (ValueError, msgspec.ValidationError):
+        return None
+    nanoseconds = int((match[2] or "0").ljust(9, "0"))
+    return LogEntry(seconds * 1_000_000_000 + nanoseconds, record.stream, line)
+
+
+class LineJoiner:
+    """Reassembles long lines that the runtime split into several records.
+
+    Each line takes the timestamp of its first record. Lines longer than `LOG_BATCH_BYTES` remain split, so that each
+    record fits in a message.
+    """
+
+    def __init__(self) -> None:
+        self._unfinished: dict[str, LogEntry] = {}
+
+    @property
+    def is_within_line(self) -> bool:
+        """Whether a line waits for its next record."""
+        return bool(self._unfinished)
+
+    def candidates(self, block: Block) -> Iterator[bytes]:
+        """Yields the records that `join` needs, unparsed."""
+        return iter(block.records())
+
+    def clear(self) -> None:
+        """Forgets the unfinished lines."""
+        self._unfinished.clear()
+
+    def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
+        """Yields the lines that these records complete, and keeps the rest for the next call."""
+        for record in records:
+            if record.skipped:
+                yield from self.flush()
+            start = self._unfinished.pop(record.stream, None)
+            joined = replace(start, line=start.line + record.line) if start else record
+            if joined.line.endswith(b"\n") or len(joined.line) >= defaults.LOG_BATCH_BYTES:
+                yield joined
+            else:
+                self._unfinished[record.stream] = joined
+
+    def flush(self) -> Iterator[LogEntry]:
+        """Yields the unfinished lines as they are."""
+        unfinished, self._unfinished = self._unfinished, {}
+        yield from unfinished.values()

@@ -1,0 +1,92 @@
+"""Finds a fixed text in a log, without parsing the records that cannot contain it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Final
+
+from orch_agent.logs.log_files import Block
+from orch_agent.logs.log_records import LineJoiner, LogEntry
+from orch_model.log_text import LogText
+from orch_proto import defaults
+from orch_proto.node_pb2 import LogsOptions
+
+#: The runtime splits a long line up to three bytes early, so that it splits no character.
+PART_BYTES = defaults.LOG_LINE_BYTES - 3
+_HEAD_BYTES: Final = len('{"log":"')
+
+
+def long_records(block: Block) -> Iterator[int]:
+    """Yields the offsets of the records that are long enough to be continued. It looks at few of the bytes."""
+    data, end = block
+    start = 0
+    while start + PART_BYTES < end:
+        newline = data.rfind(b"\n", start, start + PART_BYTES)
+        if newline < 0:
+            yield start
+            newline = data.index(b"\n", start)
+        start = newline + 1
+
+
+class LineFinder(LineJoiner):
+    """Reassembles only the lines that contain a text. As in grep, each of them ends with a newline.
+
+    A short record without a newline ends its line, because the program has exited there. Of a line that is longer than
+    `LOG_BATCH_BYTES`, the parts with the text count as lines.
+    """
+
+    def __init__(self, options: LogsOptions) -> None:
+        super().__init__()
+        self._text = LogText(options)
+        self._escaped = json.dumps(self._text.wanted.decode())[1:-1].encode()
+        self._alphabet = set(self._escaped)
+
+    def candidates(self, block: Block) -> Iterator[bytes]:
+        """Yields the records that may belong to a matching line. Pass each to `join` before taking the next."""
+        data, end = block
+        position = 0
+        for start in sorted({*self._hits(block), *long_records(block), end}):
+            while position <= start:
+                if not self.is_within_line:
+                    position = start
+                if position == end:
+                    return
+                newline = data.index(b"\n", position)
+                yield data[position:newline]
+                position = newline + 1
+
+    def _hits(self, block: Block) -> Iterator[int]:
+        """Yields the offsets of the records whose output, as JSON, contains the text as JSON."""
+        data = self._text.fold(block.data)
+        if not all(map(data.__contains__, self._alphabet)):  # Looking for one byte is many times faster.
+            return
+        newline = -1
+        while (found := data.find(self._escaped, newline + 1 + _HEAD_BYTES, block.end)) >= 0:
+            newline = data.index(b"\n", found)
+            if data.find(b'"stream"', found + 1, newline) >= 0:  # Otherwise it is in the stream's name or the time.
+                yield data.rfind(b"\n", 0, found) + 1
+
+    def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
+        """Yields the matching lines that these records complete, and keeps the rest for the next call."""
+        for record in records:
+            start = self._unfinished.pop(record.stream, None)
+            joined = replace(start, line=start.line + record.line) if start else record
+            if record.line.endswith(b"\n") or len(record.line) < PART_BYTES:
+                yield from self._if_matching(joined)
+            elif len(joined.line) < defaults.LOG_BATCH_BYTES:
+                self._unfinished[record.stream] = joined
+            else:
+                overlap = joined.line[len(joined.line) - len(self._text.wanted) + 1 :]
+                self._unfinished[record.stream] = replace(record, line=overlap)
+                yield from self._if_matching(joined)
+
+    def flush(self) -> Iterator[LogEntry]:
+        """Yields the unfinished lines that match."""
+        for entry in super().flush():
+            yield from self._if_matching(entry)
+
+    def _if_matching(self, entry: LogEntry) -> Iterator[LogEntry]:
+        if self._text.is_in(entry.line):
+            yield entry if entry.line.endswith(b"\n") else replace(entry, line=entry.line + b"\n")

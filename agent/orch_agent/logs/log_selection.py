@@ -1,0 +1,183 @@
+"""Selects the lines of a log that a request asks for, in short steps."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from typing import Final
+
+from orch_agent.logs.log_files import Block, LogReader
+from orch_agent.logs.log_records import LineJoiner, LogEntry, parse_record
+from orch_agent.logs.log_search import LineFinder, long_records
+from orch_agent.logs.log_times import TimeRange
+from orch_agent.logs.log_turns import Steps
+from orch_proto import defaults
+from orch_proto.node_pb2 import LogsOptions
+from orch_support.loggers import report_damage
+
+#: How much of a log's end is read first for a tail.
+TAIL_WINDOW_BYTES = 128 * 1024
+#: A window may begin within a split line, so it must have this many lines before the tail.
+TAIL_SPARE_LINES = 100
+#: Checking the times of a block costs as much as parsing this many records.
+_FEW_RECORDS: Final = 50
+#: The approximate overhead of a record on disk. It counts towards the tail limit, so empty lines are limited too.
+_RECORD_OVERHEAD_BYTES = 64
+
+
+class Selection:
+    """One request's way through one log."""
+
+    def __init__(self, reader: LogReader, options: LogsOptions) -> None:
+        self._reader = reader
+        self._options = options
+        self._range = TimeRange(options)
+        self._joiner = LineFinder(options) if options.grep else LineJoiner()
+
+    def existing(self, *, will_follow: bool = False) -> Steps:
+        """Yields the lines that exist now."""
+        count = self._options.tail_lines
+        if count < 0:
+            yield from self._to_end()
+            yield from self.unfinished(may_continue=will_follow)
+            return
+        window_bytes = TAIL_WINDOW_BYTES
+        while True:
+            # Each window repeats the work of the last one, so a large one is not worth trying.
+            is_whole = 8 * window_bytes > self._reader.size_bytes()
+            if is_whole:
+                self._reader.close()
+            else:
+                self._reader.start_before_end(window_bytes)
+            tail = _Tail(count)
+            for entry in chain(self._to_end(), self.unfinished(may_continue=will_follow)):
+                if entry is not None:
+                    tail.add(entry)
+                yield None
+            if is_whole or not count or tail.lines >= count + TAIL_SPARE_LINES:
+                yield from tail.entries()
+                return
+            self._joiner.clear()
+            window_bytes *= 4
+
+    def fresh(self) -> Steps:
+        """Yields the lines that were written since the last read, or a notice and the newest `backlog_lines`."""
+        if not self._options.backlog_lines:
+            return self._to_end()
+        return self._newest_matches() if self._options.grep else self._newest_records()
+
+    def unfinished(self, *, may_continue: bool) -> Iterator[LogEntry]:
+        """Yields the lines that have no end yet. A search waits for it, because the text may span both parts."""
+        if not (may_continue and self._options.grep):
+            yield from filter(self._is_wanted, self._joiner.flush())
+
+    def _newest_matches(self) -> Steps:
+        tail = _Tail(self._options.backlog_lines)
+        for entry in self._to_end():
+            if entry is not None:
+                tail.add(entry)
+            yield None
+        newest = [entry for entry in tail.entries() if entry.stream != "orch"]
+        if 0 < len(newest) < tail.lines:
+            yield _skip_notice(tail.lines - len(newest), newest[0])
+        yield from newest
+
+    def _newest_records(self) -> Steps:
+        """Does not parse what it skips."""
+        newest = deque[bytes](maxlen=self._options.backlog_lines)
+        total = 0
+        for block in self._blocks():
+            records = block.records()
+            newest.extend(records)
+            total += len(records)
+            yield None
+        if total > len(newest) and (first := next(filter(None, map(parse_record, newest)), None)):
+            yield from filter(self._is_wanted, self._joiner.join([_skip_notice(total - len(newest), first)]))
+        yield from self._lines(newest)
+
+    def _blocks(self) -> Iterator[Block]:
+        """Yields the blocks that exist now. It ends even if the container writes faster than the caller reads."""
+        reader = self._reader
+        end = reader.passed_bytes + reader.size_bytes()
+        while reader.passed_bytes <= end:
+            if self._may_skip and (size_bytes := self._range.skippable_bytes(reader)):
+                reader.skip(size_bytes)
+                yield Block(b"", 0)
+            elif block := reader.read():
+                yield block
+            else:
+                return
+
+    @property
+    def _may_skip(self) -> bool:
+        """A line has the time of its first record, so its other records are needed whatever their time."""
+        return self._range.is_limited and not self._joiner.is_within_line
+
+    def _to_end(self) -> Steps:
+        for block in self._blocks():
+            records = self._joiner.candidates(block)
+            yield from self._lines(islice(records, _FEW_RECORDS))
+            if (further := next(records, None)) is not None and not self._is_outside_range(block):
+                yield from self._lines(chain([further], records))
+            yield None
+
+    def _is_outside_range(self, block: Block) -> bool:
+        return self._may_skip and self._range.excludes(block) and not list(long_records(block))
+
+    def _lines(self, records: Iterable[bytes]) -> Steps:
+        for raw in records:
+            if record := parse_record(raw):
+                yield from filter(self._is_wanted, self._joiner.join([record]))
+            else:
+                report_damage(self._reader.path, "unreadable log lines are skipped")
+            yield None
+
+    def _is_wanted(self, entry: LogEntry) -> bool:
+        options = self._options
+        if not self._range.includes(entry.timestamp_unix_ns):
+            return False
+        if entry.skipped or not (options.stdout or options.stderr):
+            return True  # Selecting neither stream means both.
+        return (options.stdout and entry.stream == "stdout") or (options.stderr and entry.stream == "stderr")
+
+
+def _skip_notice(count: int, following: LogEntry) -> LogEntry:
+    return LogEntry(following.timestamp_unix_ns, "orch", b"%d lines skipped\n" % count, count)
+
+
+class _Tail:
+    """Keeps the last `count` lines, up to `LOG_TAIL_BYTES`. A split line counts once."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        #: How many lines it has seen.
+        self.lines = 0
+        #: Each entry with the number of its line.
+        self._kept: deque[tuple[int, LogEntry]] = deque()
+        #: The number of the line that each stream continues.
+        self._unfinished: dict[str, int] = {}
+        self._size_bytes = self._last_omitted = 0
+
+    def add(self, entry: LogEntry) -> None:
+        if entry.stream in self._unfinished:
+            number = self._unfinished.pop(entry.stream)
+        else:
+            self.lines += 1
+            number = self.lines
+        if not entry.line.endswith(b"\n"):
+            self._unfinished[entry.stream] = number
+        kept = self._kept
+        kept.append((number, entry))
+        self._size_bytes += len(entry.line) + _RECORD_OVERHEAD_BYTES
+        while kept and (kept[0][0] <= self.lines - self._count or self._size_bytes > defaults.LOG_TAIL_BYTES):
+            number, oldest = kept.popleft()
+            self._size_bytes -= len(oldest.line) + _RECORD_OVERHEAD_BYTES
+            self._last_omitted = max(self._last_omitted, number)
+
+    def entries(self) -> Iterator[LogEntry]:
+        unwanted = max(0, self.lines - self._count)
+        if self._kept and self._last_omitted > unwanted:
+            note = b"the tail is too large, so its start is omitted; leave out --tail to read everything"
+            yield LogEntry(self._kept[0][1].timestamp_unix_ns, "orch", note)
+        yield from (entry for number, entry in sorted(self._kept, key=lambda pair: pair[0]) if number > unwanted)
