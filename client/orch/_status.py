@@ -11,10 +11,9 @@ from orch._connection.connection import Connection
 from orch._objects import Objects, T
 from orch_model.enums import enum_word
 from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, task_names
-from orch_model.status.backup_problems import BROKEN_TARGET
 from orch_model.status.explanation import Explanation, Kind, explain, related_ids
 from orch_model.status.problem import ClusterProblem, with_causes
-from orch_model.status.problems import NO_LEADER, find_problems
+from orch_model.status.problems import concerns_stack, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
@@ -63,7 +62,7 @@ def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
     names.update(map(snapshot.stack_name, snapshot.services.values()))
     if stack not in names and snapshot.info.raft_index:  # A manager without any state cannot tell.
         raise NotFound(f"cannot show the status of the stack {stack}", "it was not found", "see `orch stack ls`")
-    return with_causes(problems, lambda each: each.stack == stack or each.key in (NO_LEADER, BROKEN_TARGET))
+    return with_causes(problems, lambda each: concerns_stack(each, stack))
 
 
 async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_id: str) -> Snapshot:

@@ -40,6 +40,8 @@ _PHRASES: Final = {
     "out of memory": "ran out of memory",
     "terms accepted": "accepted the CA's terms of service for the cluster",
     "certificate issued": "got a certificate",
+    "route failing": "has a failing route",
+    "route cleared": "no longer has a failing route",
     "certificate renewed": "got a renewed certificate",
     "certificate failed": "has a certificate problem",
     "desired running": "is due to start",

@@ -408,6 +408,9 @@ class RouteCounts(_message.Message):
     REQUESTS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    SUCCESSES_FIELD_NUMBER: _builtins.int
+    CONNECTION_ERRORS_FIELD_NUMBER: _builtins.int
+    UNANSWERED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     host: _builtins.str
     path: _builtins.str
@@ -418,6 +421,12 @@ class RouteCounts(_message.Message):
     """The requests that got a status of 500 or above. For a version, also the responses that its tasks broke off."""
     in_flight: _builtins.int
     """The requests that are open now."""
+    successes: _builtins.int
+    """For a version: the responses that began with a status below 500. Nodes of 0.1.0 send none of these three."""
+    connection_errors: _builtins.int
+    """For a version: those of the errors that are not a status from a task."""
+    unanswered: _builtins.int
+    """For a version: the requests to tasks that hang. They are not among the errors."""
     def __init__(
         self,
         *,
@@ -428,12 +437,17 @@ class RouteCounts(_message.Message):
         requests: _builtins.int = ...,
         errors: _builtins.int = ...,
         in_flight: _builtins.int = ...,
+        successes: _builtins.int | None = ...,
+        connection_errors: _builtins.int = ...,
+        unanswered: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "successes", b"successes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "host", b"host", "in_flight", b"in_flight", "path", b"path", "requests", b"requests", "service_id", b"service_id", "spec_version", b"spec_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "connection_errors", b"connection_errors", "errors", b"errors", "host", b"host", "in_flight", b"in_flight", "path", b"path", "requests", b"requests", "service_id", b"service_id", "spec_version", b"spec_version", "successes", b"successes", "unanswered", b"unanswered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__successes: _TypeAlias = _typing.Literal["successes"]  # noqa: Y015
+    _WhichOneofArgType__successes: _TypeAlias = _typing.Literal["_successes", b"_successes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__successes) -> _WhichOneofReturnType__successes | None: ...
 
 Global___RouteCounts: _TypeAlias = RouteCounts  # noqa: Y015
 

@@ -1301,6 +1301,7 @@ class Service(_message.Message):
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     IS_SKIPPED_FIELD_NUMBER: _builtins.int
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FAILING_ROUTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -1384,6 +1385,10 @@ class Service(_message.Message):
     def autoscale(self) -> Global___AutoscaleStatus: ...
     @_builtins.property
     def previous_spec(self) -> _specs_pb2.ServiceSpec: ...
+    @_builtins.property
+    def failing_routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailingRoute]:
+        """The routes whose requests fail, sorted by host and path."""
+
     def __init__(
         self,
         *,
@@ -1425,10 +1430,11 @@ class Service(_message.Message):
         has_completed: _builtins.bool = ...,
         is_skipped: _builtins.bool = ...,
         stopped_since_unix_ms: _builtins.int = ...,
+        failing_routes: _abc.Iterable[Global___FailingRoute] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1561,6 +1567,78 @@ class Wait(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Wait: _TypeAlias = Wait  # noqa: Y015
+
+@_typing.final
+class FailingRoute(_message.Message):
+    """The leader's verdict on a route. It is written again only when it changes markedly."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Cause:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[FailingRoute._Cause.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        CAUSE_UNSPECIFIED: FailingRoute._Cause.ValueType  # 0
+        CAUSE_ERROR_STATUS: FailingRoute._Cause.ValueType  # 1
+        """The tasks answer with a status of 500 or above."""
+        CAUSE_NO_TASK: FailingRoute._Cause.ValueType  # 2
+        CAUSE_CONNECTION: FailingRoute._Cause.ValueType  # 3
+        """Connections to the tasks fail, or their responses are not HTTP."""
+        CAUSE_NO_ANSWER: FailingRoute._Cause.ValueType  # 4
+        """The tasks accept requests and stay silent."""
+
+    class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
+    CAUSE_UNSPECIFIED: FailingRoute.Cause.ValueType  # 0
+    CAUSE_ERROR_STATUS: FailingRoute.Cause.ValueType  # 1
+    """The tasks answer with a status of 500 or above."""
+    CAUSE_NO_TASK: FailingRoute.Cause.ValueType  # 2
+    CAUSE_CONNECTION: FailingRoute.Cause.ValueType  # 3
+    """Connections to the tasks fail, or their responses are not HTTP."""
+    CAUSE_NO_ANSWER: FailingRoute.Cause.ValueType  # 4
+    """The tasks accept requests and stay silent."""
+
+    HOST_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    ERROR_PERCENT_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SPEC_VERSIONS_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    path: _builtins.str
+    port: _builtins.int
+    cause: Global___FailingRoute.Cause.ValueType
+    """That of most errors."""
+    error_percent: _builtins.int
+    since_unix_ms: _builtins.int
+    node_id: _builtins.str
+    """The ingress node that has the errors, if requests through the others succeed."""
+    @_builtins.property
+    def spec_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The versions of the tasks that have failed requests: at most two."""
+
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        path: _builtins.str = ...,
+        port: _builtins.int = ...,
+        cause: Global___FailingRoute.Cause.ValueType = ...,
+        error_percent: _builtins.int = ...,
+        since_unix_ms: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        spec_versions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "error_percent", b"error_percent", "host", b"host", "node_id", b"node_id", "path", b"path", "port", b"port", "since_unix_ms", b"since_unix_ms", "spec_versions", b"spec_versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailingRoute: _TypeAlias = FailingRoute  # noqa: Y015
 
 @_typing.final
 class AutoscaleStatus(_message.Message):

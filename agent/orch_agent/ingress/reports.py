@@ -10,7 +10,7 @@ from orch_agent.ingress.desired import RouteKey, ServerKey
 
 #: The columns of ``show stat`` that only grow. Responses are counted when they end.
 COUNTERS: Final = (
-    *("stot", "wretr", "wredis", "econ", "eresp"),
+    *("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt"),
     *("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other"),
 )
 

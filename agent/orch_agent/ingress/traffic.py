@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.ingress.desired import RouteKey
+from orch_agent.ingress.hanging import HangDetector
 from orch_agent.ingress.reports import Sample
 from orch_agent.ingress.service import Ingress
 from orch_proto import defaults
@@ -39,6 +40,8 @@ class _Series:
     #: How many of the requests and errors the leader has been told about.
     reported_requests: int = 0
     reported_errors: int = 0
+    #: How a version's requests have ended since the last report, by the field of `RouteCounts`.
+    results: Counter[str] = field(default_factory=Counter)
     sampled_at_s: float = 0.0
 
 
@@ -56,6 +59,7 @@ class TrafficCounter:
         #: By route and version. Version 0 is the route as a whole.
         self._series: dict[tuple[RouteKey, int], _Series] = {}
         self._reported_at_s = time.monotonic()
+        self._hangs = HangDetector()
         self._held: set[str] = set()
         self._has_held = asyncio.Event()
         ingress.observers.on_final = self._add
@@ -82,11 +86,16 @@ class TrafficCounter:
         for (route, version), series in sorted(self._series.items(), key=lambda item: item[0][1]):
             requests = series.requests - series.reported_requests
             errors = series.errors - series.reported_errors
-            has_traffic = requests or errors or series.in_flight
+            has_traffic = requests or errors or series.in_flight or series.results.total()
             if has_traffic and len(report.counts) < defaults.TRAFFIC_REPORT_ITEMS:
                 counts = RouteCounts(**route._asdict(), spec_version=version, in_flight=series.in_flight)
                 counts.requests = min(requests, MAX_UINT32)
                 counts.errors = min(errors, MAX_UINT32)
+                if version:
+                    counts.successes = min(series.results["successes"], MAX_UINT32)
+                    counts.connection_errors = min(series.results["connection_errors"], MAX_UINT32)
+                    counts.unanswered = min(series.results["unanswered"], MAX_UINT32)
+                    series.results.clear()
                 report.counts.append(counts)
                 series.reported_requests = series.requests
                 series.reported_errors = series.errors
@@ -131,6 +140,8 @@ class TrafficCounter:
             series.in_flight = 0
         for sample in samples:
             self._add(sample)
+        for key, count in self._hangs.unanswered(samples, time.monotonic()).items():
+            self._series[key].results["unanswered"] += count
 
     def _add(self, sample: Sample) -> None:
         key = (sample.route, sample.server.spec_version if sample.server else 0)
@@ -151,6 +162,9 @@ class TrafficCounter:
             # Its attempts (stot) include those that were repeated (wretr) or went to another server (wredis).
             series.requests = max(series.requests, sums["stot"] - sums["wretr"] - sums["wredis"])
             series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"])
+            increase = Counter(sample.increase)
+            series.results["successes"] += sum(increase[f"hrsp_{code}"] for code in _CODES if code != "5xx")
+            series.results["connection_errors"] += increase["econ"] + increase["eresp"]
 
 
 def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterator[Metric]:

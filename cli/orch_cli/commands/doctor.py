@@ -15,9 +15,9 @@ from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.objects import add_json_option, print_json, to_json
 from orch_cli.output.units import format_time
 from orch_model.ingress.listing import service_routes
-from orch_model.status.diagnosis import Diagnosis, etcd_problems, failing_routes, known_route_problems, subnet_clashes
+from orch_model.status.diagnosis import Diagnosis, etcd_problems, known_route_problems, subnet_clashes
 from orch_model.status.network_problems import diagnose
-from orch_proto.control_pb2 import ClusterInfoResponse, RouteTraffic
+from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_support.text import counted, natural_key
 
 
@@ -46,8 +46,7 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
         if network:
             await _add_network(report, cluster)
         if routes:
-            snapshot = await cluster.cluster.snapshot()
-            _add_routes(report, snapshot, await cluster.routes.traffic() if network else [])
+            _add_routes(report, await cluster.cluster.snapshot())
     problems = sum(not finding.is_note for finding in report.findings)
     if arguments.format == "json":
         document = {"ok": not problems, **report.document, "findings": [_as_json(each) for each in report.findings]}
@@ -78,10 +77,9 @@ async def _add_network(report: _Report, cluster: orch.Client) -> None:
     report.document |= {"nodes": names, "paths": paths}
 
 
-def _add_routes(report: _Report, snapshot: orch.Snapshot, traffic: list[RouteTraffic]) -> None:
+def _add_routes(report: _Report, snapshot: orch.Snapshot) -> None:
     report.findings += known_route_problems(snapshot)
     if routes := service_routes(snapshot.services.values()):
-        report.findings += failing_routes(routes, traffic)
         report.examined.append(f"{counted(len(routes), 'route')} checked")
 
 

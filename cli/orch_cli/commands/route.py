@@ -15,6 +15,7 @@ from orch_cli.output.listing import Column, Listing, add_list_options, print_lis
 from orch_cli.output.services import replicas_text
 from orch_cli.output.units import format_time
 from orch_model.status.problem import duration
+from orch_model.status.request_problems import describe_failure
 from orch_proto.control_pb2 import TaskCounts
 from orch_support.clock import now_unix_ms
 
@@ -26,6 +27,11 @@ class _CountedRoute(NamedTuple):
     def tasks(self) -> str:
         return "" if self.route.route.redirect else replicas_text(self.route.service, self.counts)
 
+    def error(self) -> str:
+        failure = self.route.failure
+        errors = (describe_failure(failure) if failure else "", self.route.certificate.error)
+        return "; ".join(filter(None, errors))
+
 
 _ROUTES: Final = Listing[_CountedRoute](
     columns=(
@@ -35,7 +41,7 @@ _ROUTES: Final = Listing[_CountedRoute](
         Column("Tasks", "TASKS", _CountedRoute.tasks),
         Column("Issuer", "ISSUER", lambda each: each.route.issuer),
         Column("Expires", "EXPIRES", lambda each: _expiry(each.route.certificate.not_after_unix_ms)),
-        Column("Error", "LAST ERROR", lambda each: each.route.certificate.error, shorten=truncated_to(60)),
+        Column("Error", "LAST ERROR", _CountedRoute.error, shorten=truncated_to(60)),
     ),
     quiet="Route",
     extra=(

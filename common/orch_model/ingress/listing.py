@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from orch_model.ingress.entrances import held_routes, served_routes
 from orch_model.ingress.syntax import route_name
-from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, Service
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, FailingRoute, Service
 from orch_proto.types_pb2 import Route
 
 
@@ -37,6 +37,12 @@ class ServiceRoute:
     def target(self) -> str:
         """Where requests go: ``port 8080``, or ``redirect to shop.example.com``."""
         return f"redirect to {self.route.redirect}" if self.route.redirect else f"port {self.route.port}"
+
+    @property
+    def failure(self) -> FailingRoute | None:
+        """The leader's verdict, if the route's requests fail."""
+        key = (self.route.host, self.route.path)
+        return next((each for each in self.service.failing_routes if (each.host, each.path) == key), None)
 
     @property
     def has_certificate(self) -> bool:

@@ -27,7 +27,16 @@ ROLLBACK_STATES: Final = (
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
 )
 #: The fields of a service in which the leader keeps its own records. A change to them is not an update.
-RECORD_FIELDS: Final = ("outcome", "trial", "stable_revision", "previous", "has_completed", "entrances", "certificates")
+RECORD_FIELDS: Final = (
+    "outcome",
+    "trial",
+    "stable_revision",
+    "previous",
+    "has_completed",
+    "entrances",
+    "certificates",
+    "failing_routes",
+)
 _RAN: Final = (RELEASE_OUTCOME_SUCCEEDED, RELEASE_OUTCOME_MONITORED)
 
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 
-from orch_model.ingress.listing import ServiceRoute
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.host_routes import nodes_by_route
 from orch_model.status.problem import ClusterProblem, ProblemKind, Severity
+from orch_model.status.request_problems import request_problems
 from orch_model.status.route_problems import route_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.control_pb2 import DatastoreInfo, RouteTraffic, Traffic
+from orch_proto.control_pb2 import DatastoreInfo
 from orch_proto.objects_pb2 import Network, Node
 from orch_support.text import natural_key
 
@@ -84,17 +84,7 @@ def _subnet_advice(network: Network, subnet: str) -> str:
 
 def known_route_problems(snapshot: Snapshot) -> Iterator[Diagnosis]:
     """Yields the problems of routes that `orch status` shows too, without their consequences."""
-    for problem in route_problems(snapshot):
+    for problem in (*route_problems(snapshot), *request_problems(snapshot)):
         if not problem.caused_by:
-            yield Diagnosis(**asdict(problem), subject="routes", names=(problem.name,))
-
-
-def failing_routes(routes: list[ServiceRoute], traffic: list[RouteTraffic]) -> Iterator[Diagnosis]:
-    """Yields a problem for each route whose requests have all failed, or all its recent ones."""
-    totals = {(each.host, each.path): each.total for each in traffic}
-    for each in routes:
-        total = totals.get((each.route.host, each.route.path), Traffic())
-        if 0 < total.requests <= total.errors or 0 < total.requests_per_second <= total.errors_per_second:
-            name = each.service.spec.annotations.name
-            advice = f"check that it listens on {each.target}, and not only on 127.0.0.1; see orch logs {name}"
-            yield diagnosis("routes", (name,), f"the last requests to {each.name} failed", "", advice, kind="service")
+            values = {field.name: getattr(problem, field.name) for field in fields(problem)}
+            yield Diagnosis(**values, subject="routes", names=(problem.name,))

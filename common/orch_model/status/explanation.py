@@ -35,7 +35,7 @@ from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import is_waiting
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.problem import ClusterProblem, with_causes
-from orch_model.status.problems import NO_LEADER, find_problems
+from orch_model.status.problems import NO_LEADER, concerns_stack, find_problems
 from orch_model.status.service_wording import refusal_text
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
@@ -193,7 +193,7 @@ def _concerns(problem: ClusterProblem, subject: _Subject) -> bool:
     if (problem.kind, problem.name) == (subject.kind, subject.name):
         return True
     if subject.kind == "stack":
-        return problem.stack == subject.name
+        return concerns_stack(problem, subject.name)
     if subject.kind == "node":
         return problem.caused_by == f"node/{subject.id}"
     return problem.kind in ("service", "container") and problem.name == subject.service_name

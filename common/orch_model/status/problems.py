@@ -9,7 +9,7 @@ from typing import Final, get_args
 
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
-from orch_model.status.backup_problems import backup_problems
+from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
 from orch_model.status.problem import (
     ClusterProblem,
     ProblemKind,
@@ -20,6 +20,7 @@ from orch_model.status.problem import (
     expiry,
     sentence,
 )
+from orch_model.status.request_problems import request_problems
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
@@ -33,7 +34,15 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LOST
 from orch_support.text import counted
 
-__all__ = ["NO_LEADER", "ClusterProblem", "Settled", "Severity", "find_problems"]
+__all__ = [
+    "NO_LEADER",
+    "ClusterProblem",
+    "Settled",
+    "Severity",
+    "concerns_all_stacks",
+    "concerns_stack",
+    "find_problems",
+]
 
 #: The key of the problem that the cluster has no leader. Everything else may then be out of date.
 NO_LEADER: Final = "cluster/leader"
@@ -78,6 +87,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_certificates(snapshot, nodes),
         *services,
         *route_problems(snapshot),
+        *request_problems(snapshot, [*services, *nodes.values()]),
         *_deploys(snapshot, services),
         *_faults(snapshot),
         *_ignored_devices(snapshot),
@@ -86,6 +96,16 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
     ]
     unique = {each.key: each for each in found}.values()
     return sorted(unique, key=lambda each: (-each.severity, _KINDS.index(each.kind), each.name, each.key))
+
+
+def concerns_stack(problem: ClusterProblem, stack: str) -> bool:
+    """Returns whether a problem is shown for the stack with this name. So are its causes."""
+    return problem.stack == stack or concerns_all_stacks(problem)
+
+
+def concerns_all_stacks(problem: ClusterProblem) -> bool:
+    """Returns whether a problem of the cluster may hide those of any stack."""
+    return problem.key in (NO_LEADER, BROKEN_TARGET)
 
 
 def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> ClusterProblem | None:

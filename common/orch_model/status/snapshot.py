@@ -43,6 +43,14 @@ class Snapshot:
         return frozenset(service.spec.annotations.name for service in self.services.values())
 
     @cached_property
+    def services_by_stack(self) -> Mapping[str, Sequence[Service]]:
+        """The services by `stack_name`."""
+        found: dict[str, list[Service]] = {}
+        for service in self.services.values():
+            found.setdefault(self.stack_name(service), []).append(service)
+        return found
+
+    @cached_property
     def rolled_back(self) -> frozenset[str]:
         """The names of the services whose last update was rolled back."""
         found = (each for each in self.services.values() if each.update_status.state in ROLLBACK_STATES)

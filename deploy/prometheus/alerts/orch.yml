@@ -146,12 +146,11 @@ groups:
           summary: 'Tasks of {{ $labels.service }} failed {{ $value | printf "%.0f" }} times in ten minutes'
           action: "Check orch service logs --tail 50 {{ $labels.service }}"
       - alert: OrchRouteErrors
-        # A few errors on a quiet route are no emergency.
+        # The leader's verdict, as in orch status. For other thresholds, use the nodes' counters of requests.
         expr: >-
-          (sum by (stack, service, host, path) (increase(orch_route_requests_total{code="5xx"}[5m])) >= 10)
-          / sum by (stack, service, host, path) (increase(orch_route_requests_total[5m])) > 0.05
+          max by (stack, service, host, path) (orch_service_failing_route_ratio)
           unless on (stack, service) max_over_time(orch_service_stopped[5m]) > 0
-        for: 5m
+        for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.host }}{{ $labels.path }} fail"

@@ -58,29 +58,21 @@ tests:
             exp_annotations:
               summary: "A run of s_a has failed or was missed"
               action: "Read orch job history s_a, then run it again: orch job run s_a"
-  - name: a failing route alerts once for all nodes, and a quiet, stopped or mostly good one does not
+  - name: a failing route alerts once for all managers, and a stopped one does not
     interval: 30s
     input_series:
-      - series: 'orch_route_requests_total{stack="s", service="s_web", host="bad.test", path="/", code="2xx", instance="n1"}'
-        values: "0+90x30"
-      - series: 'orch_route_requests_total{stack="s", service="s_web", host="bad.test", path="/", code="5xx", instance="n1"}'
-        values: "0+4x30"
-      - series: 'orch_route_requests_total{stack="s", service="s_web", host="bad.test", path="/", code="5xx", instance="n2"}'
-        values: "0+6x30"
-      - series: 'orch_route_requests_total{stack="s", service="s_web", host="good.test", path="/", code="2xx", instance="n1"}'
-        values: "0+980x30"
-      - series: 'orch_route_requests_total{stack="s", service="s_web", host="good.test", path="/", code="5xx", instance="n1"}'
-        values: "0+20x30"
-      - series: 'orch_route_requests_total{stack="s", service="s_web", host="quiet.test", path="/", code="5xx", instance="n1"}'
-        values: "0+0.5x30"
-      - series: 'orch_route_requests_total{stack="s", service="s_held", host="held.test", path="/", code="5xx", instance="n1"}'
-        values: "0+50x30"
+      - series: 'orch_service_failing_route_ratio{stack="s", service="s_web", host="bad.test", path="/", instance="m1"}'
+        values: "0.1+0x30"
+      - series: 'orch_service_failing_route_ratio{stack="s", service="s_web", host="bad.test", path="/", instance="m2"}'
+        values: "0.1+0x30"
+      - series: 'orch_service_failing_route_ratio{stack="s", service="s_held", host="held.test", path="/", instance="m1"}'
+        values: "1+0x30"
       - series: 'orch_service_stopped{stack="s", service="s_held"}'
         values: "1+0x30"
       - series: 'orch_service_stopped{stack="s", service="s_web"}'
         values: "0+0x30"
     alert_rule_test:
-      - eval_time: 4m
+      - eval_time: 30s
         alertname: OrchRouteErrors
       - eval_time: 10m
         alertname: OrchRouteErrors

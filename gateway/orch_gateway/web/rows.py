@@ -31,7 +31,7 @@ from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.explanation import task_note
-from orch_model.status.problems import Settled, find_problems
+from orch_model.status.problems import Settled, concerns_all_stacks, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
@@ -86,7 +86,7 @@ class RowTables:
             "now": new.now_unix_ms,
             "stale": failure,
             "cluster": _cluster_row(new.info) | {"slowdown": slowdown(new)},
-            "problems": [asdict(problem) for problem in problems],
+            "problems": [asdict(problem) | {"ofAllStacks": concerns_all_stacks(problem)} for problem in problems],
         }
         tables = {
             "nodes": self._convert("nodes", nodes, new.nodes, _node_row),
@@ -259,6 +259,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
             {
                 "name": each.name,
                 "host": each.route.host,
+                "isFailing": each.failure is not None,
                 "target": each.target,
                 "issuer": each.issuer,
                 "expires": each.certificate.not_after_unix_ms,

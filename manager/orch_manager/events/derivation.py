@@ -26,6 +26,7 @@ from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import partner_of, replacement_reason
 from orch_model.services.releases import request_failure
+from orch_model.status.request_problems import describe_failure
 from orch_model.status.route_problems import failure_summary
 from orch_model.volumes.copies import must_keep
 from orch_proto import control_pb2 as control
@@ -46,6 +47,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_support import loggers
+from orch_support.text import first_few
 
 _log = loggers.get("events")
 DETAIL: Final = control.EVENT_LEVEL_DETAIL
@@ -309,6 +311,7 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         yield _Fact(DETAIL, "woken", "" if by_user or before != after else "a request arrived")
     if new.wait.message and new.wait.message != old.wait.message:
         yield _Fact(DETAIL, "waiting", new.wait.message)
+    yield from _request_facts(old, new)
     known = {status.host: status for status in old.certificates}
     for status in new.certificates:
         yield from _certificate_facts(known.get(status.host, CertificateStatus()), status, new.meta.updated_at_unix_ms)
@@ -351,6 +354,15 @@ def _run_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fact]:
         is_routine = word == "running" and not by_user and run.started_at_unix_ms < run.due_unix_ms + _ON_TIME_MS
         level = DETAIL if is_routine else levels.get(word, FAILURE)
         yield _Fact(level, "run started" if word == "running" else f"run {word}", describe_run(run))
+
+
+def _request_facts(old: Service, new: Service) -> Iterator[_Fact]:
+    before = {each.host + each.path for each in old.failing_routes}
+    after = {each.host + each.path: each for each in new.failing_routes}
+    if begun := sorted(after.keys() - before):
+        yield _Fact(FAILURE, "route failing", f"{first_few(begun, 1)}: {describe_failure(after[begun[0]])}")
+    if ended := sorted(before - after.keys()):
+        yield _Fact(SUCCESS, "route cleared", first_few(ended, 1))
 
 
 def _certificate_facts(old: CertificateStatus, new: CertificateStatus, now_ms: int) -> Iterator[_Fact]:

@@ -368,12 +368,17 @@ class ObjectCollector:
         required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
         stopped = GaugeMetricFamily("orch_service_stopped", "1 while orch stack stop holds it.", labels=labels)
+        failing = GaugeMetricFamily(
+            "orch_service_failing_route_ratio", "Share of errors of a failing route.", labels=[*labels, "host", "path"]
+        )
         census = self._census.by_service()
         for service in self._store.all(Service):
             if service.pending_delete:
                 continue  # its missing replicas must not raise an alert
             named = _labels_of(self._store, service)
             stopped.add_metric(named, is_stopped(service))
+            for route in service.failing_routes:
+                failing.add_metric([*named, route.host, route.path or "/"], route.error_percent / 100)
             tasks = census[service.id].counts if service.id in census else TaskCounts()
             if is_job(service):
                 # A finished job has no running tasks; that must not look like missing replicas.
@@ -393,6 +398,7 @@ class ObjectCollector:
         yield up_to_date
         yield updating
         yield stopped
+        yield failing
         yield required
         yield slots
         yield from self._schedules()

@@ -17,6 +17,7 @@ from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.control_loops.orchestrator.autoscaler import Autoscaler
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.orchestrator.scale_to_zero import IdleScaler
+from orch_manager.control_loops.route_health.loop import RouteJudge
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.dispatcher.node_liveness import SessionRegistry
@@ -123,6 +124,7 @@ class LeaderServices:
                 silence_s=lambda node_id: self._registry.liveness.silence_s(node_id, self._clock.monotonic_s()),
             ),
             EntranceMover(leader_for_ms),
+            RouteJudge(self._registry.traffic.results, self._clock, lambda: self._registry.liveness.period_ms),
             StackOutcomeRecorder(),
             Allocator(),
             Scheduler(self._metrics.scheduled),

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from orch_manager.clock import Clock
 from orch_manager.state.cpu_usage import CpuTable
 from orch_manager.state.request_counts import AnswerHistory
+from orch_manager.state.route_results import HostAndPath, ResultTable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.entrances import held_routes
@@ -24,8 +25,6 @@ from orch_support.units import MAX_INT64
 _WINDOW_S: Final = defaults.TRAFFIC_RATE_WINDOW_MS / 1000
 _VERSIONS_KEPT: Final = 4
 _REPORTS_KEPT: Final = 32
-#: A host and a path.
-_Route = tuple[str, str]
 
 
 class _Received(NamedTuple):
@@ -44,7 +43,7 @@ class TrafficTable:
         self._reader = reader
         self._clock = clock
         #: By service ID. Only `requests` and `errors` are set.
-        self._totals: dict[str, dict[_Route, RouteTraffic]] = {}
+        self._totals: dict[str, dict[HostAndPath, RouteTraffic]] = {}
         #: Each node's recent reports, oldest first.
         self._reports: dict[str, list[_Received]] = {}
         self._last_request_s: dict[str, float] = {}
@@ -56,9 +55,10 @@ class TrafficTable:
         self._answers: dict[str, dict[int, AnswerHistory]] = {}
         #: The services with a candidate that have new answers, until `RequestJudge` takes them.
         self.answered: set[str] = set()
-        #: Whether `requested` has grown, and what to call when it or `answered` has.
+        #: Whether `requested` has grown, and what to call when it, `answered` or `results` has.
         self.has_news = False
         self.on_news: Callable[[], None] = lambda: None
+        self.results = ResultTable()
         self.cpu = CpuTable(reader, clock)
         #: The latest reason for the count of each autoscaled service, by ID. `Autoscaler` replaces it.
         self.autoscaling: Mapping[str, str] = {}
@@ -67,6 +67,7 @@ class TrafficTable:
         """Forgets everything."""
         for table in (self._totals, self._reports, self._last_request_s, self.requested, self._answers, self.answered):
             table.clear()
+        self.results.take()
 
     def drop_node(self, node_id: str) -> None:
         """Leaves a node whose session has ended out of the rates. Its last requests may not have been reported."""
@@ -106,6 +107,10 @@ class TrafficTable:
             self._add_to_totals(each)
         now_s = self._clock.monotonic_s()
         self._record_answers(counts, now_s)
+        had_no_results = self.results.is_empty
+        self.results.record(node_id, counts)
+        if had_no_results and not self.results.is_empty:
+            self.on_news()
         recent = [item for item in self._reports.get(node_id, ()) if item.at_s > now_s - _WINDOW_S]
         latest = _Received(now_s, TrafficReport(period_ms=report.period_ms, counts=counts))
         self._reports[node_id] = [*recent[-_REPORTS_KEPT:], latest]
@@ -196,6 +201,6 @@ def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: lis
                 traffic.in_flight += each.in_flight
 
 
-def _routes_of(service: Service | None) -> set[_Route]:
+def _routes_of(service: Service | None) -> set[HostAndPath]:
     routes = () if service is None else held_routes(service)
     return {(route.host, route.path) for route in routes if not route.redirect}

@@ -19,6 +19,27 @@ ACCESS_LOG_FILE_BYTES: Final = _group.add(
 TRAFFIC_REPORT_ITEMS: Final = _group.add(
     "counters in a node's report of requests", 4096, "count", "limit", "the rest follows in the next report"
 )
+ROUTE_FAILING_PERCENT: Final = _group.add(
+    "percentage of errors at which a route is failing", 10, "count", "default", "it recovers below half of that"
+)
+ROUTE_CRITICAL_PERCENT: Final = _group.add(
+    "percentage at which that is critical", 50, "count", "default", "hardly a visit succeeds"
+)
+ROUTE_FAILING_ERRORS: Final = _group.add(
+    "fewest errors of a failing route", 5, "count", "default", "fewer can be chance"
+)
+ROUTE_FAILING_MS: Final = _group.add(
+    "time for which a route's errors must go on", 30_000, "ms", "default", "a burst is not a problem"
+)
+ROUTE_SILENCE_MS: Final = _group.add(
+    "time for which a route stays failing without requests", 3_600_000, "ms", "default", "silence is not recovery"
+)
+ROUTE_HANG_MS: Final = _group.add(
+    "time without any answer after which a task hangs", 20_000, "ms", "default", "if a client has given up"
+)
+ROUTE_PATIENT_HANG_MS: Final = _group.add(
+    "that time while all clients still wait", 120_000, "ms", "default", "long polls are shorter"
+)
 EVIDENCE_ERRORS: Final = _group.add(
     "fewest errors that fail a release", 10, "count", "default", "a start may cost a few"
 )

@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from simulation.releases import operations as ops
-from simulation.releases.known_faults import known_fault
-from simulation.releases.player import Player, ViolationError
+from simulation.releases.player import Player
 from simulation.releases.stacks import Shape
 
 
@@ -88,10 +87,9 @@ def other_operations(shape: Shape) -> list[ops.Operation]:
 
 
 class Releases(RuleBasedStateMachine):
-    """A sequence ends at a known fault. Any other violation fails the test."""
+    """Any violation of an invariant fails the test."""
 
     player: Player | None = None
-    fault = ""
 
     @initialize(shape=shapes(), first=st.sampled_from([ops.Deploy()] * 9 + [ops.Deploy("crashes")]))
     def create(self, shape: Shape, first: ops.Deploy) -> None:
@@ -107,16 +105,9 @@ class Releases(RuleBasedStateMachine):
             self._do(ops.Pause())
 
     def _do(self, operation: ops.Operation) -> None:
-        if self.player is None or self.fault:
-            return
-        try:
+        if self.player is not None:
             self.player.do(operation)
-        except ViolationError as violation:
-            self.fault = known_fault(violation)
-            if not self.fault:
-                raise
 
     def teardown(self) -> None:
         if self.player is not None:
-            print(f"known fault: {self.fault or 'none'}")
             self.player.close()

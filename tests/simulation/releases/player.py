@@ -22,9 +22,6 @@ class ViolationError(AssertionError):
         lines.append(f"answering: {sorted(story.now.answering)}, history: {story.now.history}")
         lines += [f"status: {each.name} {each.summary}: {each.cause}" for each in story.now.problems]
         super().__init__("\n  ".join([symptom, *lines]))
-        #: The invariant's name, a colon, and what it has found.
-        self.symptom = symptom
-        self.story = story
 
 
 class _Errors(logging.Handler):

@@ -1,4 +1,4 @@
-"""Fixed sequences. Each has once broken an invariant. `known_faults.py` names those that still do."""
+"""Fixed sequences. Each has once broken an invariant."""
 
 from __future__ import annotations
 

@@ -24,6 +24,8 @@ from simulation.shop_rig import Cluster
 
 _REPORT_S = 5
 _CALM_S = MONITOR_S + 10
+#: By then, the status must show that requests fail.
+_NOTICED_S = 40
 
 
 @dataclass(frozen=True)
@@ -99,7 +101,8 @@ class World(Cluster):
         for _ in range(100):
             now = {key for key, each in self.processes.items() if each.role == "site" and "crashes" not in each.program}
             calm_s = calm_s + _REPORT_S if now == last else 0
-            if calm_s >= _CALM_S:
+            has_errors = self.shape.route and any(each.program == "answers 500" for each in self.processes.values())
+            if calm_s >= (_NOTICED_S if has_errors else _CALM_S):
                 self._fail_on_dead_loops()
                 return
             last = now

@@ -104,6 +104,33 @@ async def test_a_canarys_errors_show_apart(rig: Rig) -> None:
 
 
 @with_rig()
+async def test_reports_tell_a_hang_from_slow_answers(rig: Rig) -> None:
+    """Requests are unanswered once a client has given up. Open WebSockets have had their answer."""
+    traffic, totals = TrafficCounter(rig.ingress, lambda: rig.assigned), Counter[str]()
+
+    async def count() -> Counter[str]:
+        report = await traffic.report()
+        assert report is not None
+        for each in report.counts:
+            totals.update(successes=each.successes, unanswered=each.unanswered, broken=each.connection_errors)
+        return +totals
+
+    await rig.assign("web", SHOP, tasks=["t1"])
+    socket, *clients = [await rig.connect("shop.test") for _ in range(4)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "ROUTE_HANG_MS", 0)
+        await socket.ask("/", UPGRADE)
+        assert await count() == {"successes": 1}
+        for client in clients:
+            client.writer.write(b"GET /slow HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+        await until(lambda: rig.connections["t1"] == 4)
+        assert await count() == {"successes": 1}
+        clients[0].writer.close()
+        while await count() != {"successes": 1, "unanswered": 3}:  # noqa: ASYNC110 -- the rig has a deadline
+            await asyncio.sleep(0.02)
+
+
+@with_rig()
 async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
     """A held request asks for its service at once. Both are in every report until they end."""
     traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)

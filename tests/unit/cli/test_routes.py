@@ -13,7 +13,6 @@ from typing import Any
 import orch as client
 from orch_cli.output.routes import url_lines
 from orch_model.ingress.listing import service_routes
-from orch_model.status.diagnosis import failing_routes
 from orch_proto import control_pb2 as control
 from orch_proto import objects_pb2 as objects
 from orch_proto.node_pb2 import NodeCallResult
@@ -160,20 +159,3 @@ def test_the_example_names_a_node_only_if_the_host_does_not_lead_to_the_playgrou
     assert example("a.localhost") == "--resolve a.localhost:443:192.0.2.1 https://a.localhost"
     assert example("a.test", is_forwarded=True) == "--resolve a.test:443:192.0.2.1 https://a.test"
     assert example("a.test", is_playground=False) == "https://a.test"
-
-
-def test_the_doctor_finds_a_route_that_fails_every_request() -> None:
-    """With a wrong port, the tasks run and the deploy succeeds. Some errors are the program's own business."""
-    service = objects.Service(id="web")
-    for host in ("wrong.test", "lately.test", "some.test", "unused.test", "new.test"):
-        service.spec.endpoint.routes.add(host=host, port=80)
-    totals = {
-        "wrong.test": {"requests": 2, "errors": 2},
-        "lately.test": {"requests": 9, "errors": 3, "requests_per_second": 0.1, "errors_per_second": 0.1},
-        "some.test": {"requests": 9, "errors": 3, "requests_per_second": 0.2, "errors_per_second": 0.1},
-        "unused.test": {},
-    }
-    traffic = [control.RouteTraffic(service_id="web", host=host, total=total) for host, total in totals.items()]
-    found = list(failing_routes(service_routes([service]), traffic))
-    assert [each.summary.split()[-2] for each in found] == ["lately.test", "wrong.test"]
-    assert "port 80" in found[0].advice

@@ -24,7 +24,8 @@ function RouteTable({ services, id }) {
 
 /** A route, and below it the versions of its tasks if more than one gets requests. */
 function RouteRows({ route, service, isOwnView, traffic }) {
-  const problem = problemsOf("service", service.name).find(({ key }) => key.endsWith(`/certificate/${route.host}`));
+  const topics = [`/certificate/${route.host}`, ...(route.isFailing ? ["/requests"] : [])];
+  const problem = problemsOf("service", service.name).find(({ key }) => topics.some((topic) => key.endsWith(topic)));
   const readiness = route.isReady ? "fine" : "change";
   const level = problem ? problemLevel(problem) : readiness;
   const left = route.expires - now.value;

@@ -1,0 +1,145 @@
+"""Stores the verdicts of `rule` in `Service.failing_routes`. It sleeps while no route has errors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+
+from orch_manager.clock import Clock
+from orch_manager.control_loops.route_health.rule import Incident, is_bad
+from orch_manager.state import task_states
+from orch_manager.state.faults import attempt
+from orch_manager.state.route_results import HostAndPath, Results, ResultTable
+from orch_manager.store.schema import Kind, StoreObject, copy_of
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.transaction import Transaction
+from orch_model.compatibility import is_converted
+from orch_model.ingress.entrances import served_routes
+from orch_model.services.modes import desired_tasks
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import Route
+
+
+class RouteJudge:
+    """The control loop that decides which routes are failing.
+
+    Args:
+        results: what the ingress nodes have reported.
+        clock: the time source.
+        period_ms: returns the time between two reports of a node.
+    """
+
+    def __init__(self, results: ResultTable, clock: Clock, period_ms: Callable[[], int]) -> None:
+        self._results = results
+        self._clock = clock
+        self._period_ms = period_ms
+        #: By service ID. A service stays until its stored verdicts are gone too.
+        self._incidents: dict[str, dict[HostAndPath, Incident]] = {}
+        results.watched = self._incidents.keys()
+        #: The services whose incidents must be compared with the store, and all services with a task that has started.
+        self._dirty: set[str] = set()
+        self._started: set[str] = set()
+        self._period_ends_s = -math.inf
+
+    def reset(self, reader: StoreReader) -> None:
+        """Takes over the stored verdicts. The incidents stay, because a step may only have been undone."""
+        for service in reader.all(Service):
+            for verdict in service.failing_routes:
+                route = Route(host=verdict.host, path=verdict.path, port=verdict.port)
+                incident = Incident(route, verdict.since_unix_ms, self._clock.monotonic_s(), verdict)
+                self._incidents.setdefault(service.id, {}).setdefault((route.host, route.path), incident)
+        self._dirty = set(self._incidents)
+
+    def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        """Notes the changes that may end an incident."""
+        if kind is Service and object_id in self._incidents:
+            self._dirty.add(object_id)
+        elif self._incidents and isinstance(new, Task) and _is_serving(old) != _is_serving(new):
+            if new.service_id in self._incidents:
+                self._dirty.add(new.service_id)
+            if _is_serving(new) and not new.HasField("job_iteration"):
+                self._started.add(new.service_id)
+
+    def has_work(self) -> bool:
+        """Returns whether a troubled service has changed, or a period has ended."""
+        return bool(self._dirty or self._started) or self._is_due()
+
+    def step(self, transaction: Transaction) -> int | None:
+        """Judges the requests once per period, and stores the verdicts that have changed."""
+        now_s = self._clock.monotonic_s()
+        if self._is_due():
+            self._period_ends_s = now_s + max(self._period_ms(), defaults.HEARTBEAT_PERIOD_MS) / 1000
+            taken = self._results.take()
+            for service_id in taken.keys() | self._incidents.keys():
+                if service := transaction.get(Service, service_id):
+                    attempt(service, self._record, service, taken.get(service_id, {}), transaction.now_unix_ms)
+        self._note_repairs(transaction)
+        for service_id in sorted(self._dirty):
+            if not transaction.has_room():
+                break
+            if service := transaction.get(Service, service_id):
+                attempt(service, self._store_verdicts, transaction, service)
+            if service is None or not self._incidents.get(service_id):
+                self._incidents.pop(service_id, None)
+            self._dirty.discard(service_id)
+        self._started &= self._dirty
+        wait_s = self._period_ends_s - now_s
+        return transaction.now_unix_ms + math.ceil(wait_s * 1000) if wait_s > 0 else None
+
+    def _is_due(self) -> bool:
+        has_trouble = bool(self._incidents) or not self._results.is_empty
+        return has_trouble and self._period_ends_s <= self._clock.monotonic_s()
+
+    def _record(self, service: Service, results: Mapping[HostAndPath, Results], now_ms: int) -> None:
+        now_s = self._clock.monotonic_s()
+        incidents = self._incidents.setdefault(service.id, {})
+        for key, route in _routes(service).items():
+            if key not in incidents and key in results and is_bad(results[key]):
+                incidents[key] = Incident(Route(host=route.host, path=route.path, port=route.port), now_ms, now_s)
+        for key, incident in list(incidents.items()):
+            incident.record(results.get(key, Results()), now_s)
+            if incident.is_over(now_s):
+                del incidents[key]
+        self._dirty.add(service.id)
+
+    def _note_repairs(self, reader: StoreReader) -> None:
+        """Any new task in the stack may be the repair, such as that of its database. Waking up repairs nothing."""
+        started = (reader.get(Service, service_id) for service_id in self._started)
+        owners = {each.stack_id or each.id for each in started if each and not each.spec.idle_after_ms}
+        if not owners:
+            return
+        for service_id, incidents in self._incidents.items():
+            service = reader.get(Service, service_id)
+            if service and (service.stack_id or service.id) in owners:
+                for incident in incidents.values():
+                    incident.note_repair()
+
+    def _store_verdicts(self, transaction: Transaction, service: Service) -> None:
+        incidents = self._incidents.get(service.id, {})
+        if incidents:
+            self._drop_obsolete(transaction, service, incidents)
+        verdicts = [each.verdict for _, each in sorted(incidents.items()) if each.verdict is not None]
+        if verdicts != list(service.failing_routes) and is_converted(cluster_of(transaction)):
+            edited = copy_of(service)
+            del edited.failing_routes[:]
+            edited.failing_routes.extend(verdicts)
+            transaction.stage(edited)
+
+    def _drop_obsolete(self, reader: StoreReader, service: Service, incidents: dict[HostAndPath, Incident]) -> None:
+        versions = {task.spec_version for task in reader.find(Task, service_id=service.id) if _is_serving(task)}
+        # Nothing has worked yet that could be broken. A start that fails or takes too long is a problem of its own.
+        is_first_start = desired_tasks(service) and not versions and not service.HasField("stable_revision")
+        routes = _routes(service)
+        for key, incident in list(incidents.items()):
+            is_gone = key not in routes or routes[key].port != incident.route.port
+            if is_gone or is_first_start or incident.is_superseded(versions, has_new_task=service.id in self._started):
+                del incidents[key]
+
+
+def _is_serving(item: StoreObject | None) -> bool:
+    return isinstance(item, Task) and task_states.is_serving(item)
+
+
+def _routes(service: Service) -> dict[HostAndPath, Route]:
+    return {(route.host, route.path): route for route in served_routes(service) if not route.redirect}

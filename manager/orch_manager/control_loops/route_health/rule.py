@@ -1,0 +1,144 @@
+"""Decides when the errors of a route become a verdict, and when that ends. No I/O.
+
+"Failing requests" in docs/reference/routes.md has the rules.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Final
+
+from orch_manager.state.route_results import Results, combined
+from orch_model.status.alarm import Alarm
+from orch_proto import defaults
+from orch_proto.objects_pb2 import FailingRoute
+from orch_proto.types_pb2 import Route
+
+_DURATION_S: Final = defaults.ROUTE_FAILING_MS / 1000
+#: The figures come from the last few periods. A quiet route needs more of them to have enough errors.
+_FEWEST_PERIODS, _MOST_PERIODS, _ENOUGH_ERRORS = 4, 60, 20
+#: Recovery takes this many periods without trouble. One of them may merely lack the report of a node.
+_CALM_PERIODS: Final = 3
+#: It also takes so many successes that this many of them would have failed before.
+_MISSING_ERRORS: Final = 3
+#: Errors may be reported this many periods after a repair.
+_LATE_PERIODS: Final = 2
+#: The stored percentage is rounded to the first of these, and is replaced when it is off by the second.
+_PERCENT_STEP, _MARKED_CHANGE = 5, 20
+
+
+@dataclass(slots=True)
+class Incident:
+    """The errors of one route, from the first until it has recovered. Most incidents end without a verdict."""
+
+    route: Route
+    since_unix_ms: int
+    #: The monotonic time of the last period with too many errors.
+    last_bad_s: float
+    verdict: FailingRoute | None = None
+    _alarm: Alarm = field(default_factory=Alarm)
+    _decided_s: float = -math.inf
+    #: The last periods with requests, oldest first.
+    _periods: list[Results] = field(default_factory=list)
+    #: Their sum as of the last bad one.
+    _evidence: Results = field(default_factory=Results)
+    #: The periods and the successes since then.
+    _calm_periods: int = 0
+    _successes: int = 0
+    _periods_since_repair: float = math.inf
+
+    def record(self, results: Results, now_s: float) -> None:
+        """Takes the results of a period, also of one without requests."""
+        self._periods_since_repair += 1
+        if results.errors or results.successes:
+            self._keep(results)
+        if not is_bad(results, is_raised=self.verdict is not None):
+            self._calm_periods += 1
+            self._successes += results.successes
+            return
+        self.last_bad_s = now_s
+        self._calm_periods = self._successes = 0
+        self._evidence = combined(self._periods)
+        # Only a period with errors of its own is a reading, so a burst does not last by staying in the sum.
+        # A node counts requests as unanswered only after it has waited itself.
+        duration_s = 0 if _main_cause(self._evidence) == FailingRoute.CAUSE_NO_ANSWER else _DURATION_S
+        self._alarm = self._alarm.after(now_s, is_bad=True, duration_s=duration_s)
+        is_due = self._alarm.is_raised and now_s - self._decided_s >= _DURATION_S
+        is_proven = self._evidence.errors >= defaults.ROUTE_FAILING_ERRORS and is_bad(self._evidence)
+        if is_due and is_proven and self._is_news():
+            self.verdict = self._new_verdict()
+            self._decided_s = now_s
+
+    def note_repair(self) -> None:
+        """Lets a verdict end without successes, because something has happened that may have removed its cause."""
+        if self.verdict is not None:
+            self._periods_since_repair = 0
+
+    def is_over(self, now_s: float) -> bool:
+        """Returns whether the route has recovered, or nothing is known about it any more."""
+        if self._evidence.errors and not is_bad(self._evidence, is_raised=True):
+            return True  # stray errors among many successes
+        if self._calm_periods < _CALM_PERIODS:
+            return False
+        percent = self.verdict.error_percent if self.verdict else self._evidence.error_percent
+        has_recovered = not percent or self._successes * percent / 100 >= _MISSING_ERRORS
+        is_repaired = self._periods_since_repair <= self._calm_periods + _LATE_PERIODS
+        return has_recovered or is_repaired or now_s - self.last_bad_s >= defaults.ROUTE_SILENCE_MS / 1000
+
+    def is_superseded(self, serving_versions: set[int], *, has_new_task: bool) -> bool:
+        """Returns whether the tasks that serve now are not to blame, so that no requests need to show it."""
+        if not serving_versions:
+            return False
+        if self.verdict is not None and not self._evidence.errors:  # it is from an earlier leader
+            cause, versions = self.verdict.cause, set(self.verdict.spec_versions)
+        else:
+            cause, versions = _main_cause(self._evidence), self._evidence.failing_versions
+        if cause == FailingRoute.CAUSE_NO_TASK:
+            return has_new_task
+        return bool(versions) and versions.isdisjoint(serving_versions)
+
+    def _keep(self, results: Results) -> None:
+        periods = self._periods = [*self._periods, results][-_MOST_PERIODS:]
+        while len(periods) > _FEWEST_PERIODS and sum(each.errors for each in periods[1:]) >= _ENOUGH_ERRORS:
+            del periods[0]
+
+    def _is_news(self) -> bool:
+        verdict, evidence = self.verdict, self._evidence
+        if verdict is None or abs(evidence.error_percent - verdict.error_percent) >= _MARKED_CHANGE:
+            return True
+        has_other_cause = evidence.errors_by_cause[verdict.cause] < evidence.errors / 4
+        has_spread = bool(verdict.node_id) and evidence.errors_by_node[verdict.node_id] < evidence.errors * 0.75
+        return has_other_cause or has_spread
+
+    def _new_verdict(self) -> FailingRoute:
+        evidence = self._evidence
+        return FailingRoute(
+            host=self.route.host,
+            path=self.route.path,
+            port=self.route.port,
+            cause=_main_cause(evidence),
+            error_percent=round(evidence.error_percent / _PERCENT_STEP) * _PERCENT_STEP,
+            since_unix_ms=self.since_unix_ms,
+            node_id=_only_failing_node(evidence),
+            spec_versions=sorted(evidence.failing_versions),
+        )
+
+
+def is_bad(results: Results, *, is_raised: bool = False) -> bool:
+    """Returns whether too many requests fail. Held ones fail only after a long wait, so they start the clock too."""
+    limit = defaults.ROUTE_FAILING_PERCENT / 2 if is_raised else defaults.ROUTE_FAILING_PERCENT
+    return results.error_percent >= limit or (results.is_holding and not results.successes)
+
+
+def _main_cause(results: Results) -> FailingRoute.Cause.ValueType:
+    return results.errors_by_cause.most_common(1)[0][0] if results.errors else FailingRoute.CAUSE_NO_TASK
+
+
+def _only_failing_node(results: Results) -> str:
+    """Returns the ID of the node that has nearly all errors, if the others have had enough requests to tell."""
+    node_id, errors = results.errors_by_node.most_common(1)[0]
+    successes = results.successes_by_node[node_id]
+    expected_elsewhere = (results.successes - successes) * errors / (errors + successes)
+    is_alone = errors > successes and errors >= 0.95 * results.errors
+    return node_id if is_alone and expected_elsewhere >= defaults.ROUTE_FAILING_ERRORS else ""

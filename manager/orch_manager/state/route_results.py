@@ -1,0 +1,119 @@
+"""How the requests of troubled routes have ended, by cause. Nothing is kept about a route without errors."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import RouteCounts
+from orch_proto.objects_pb2 import FailingRoute
+
+#: A host and a path.
+HostAndPath = tuple[str, str]
+
+
+@dataclass(slots=True)
+class Results:
+    """The requests of one route in some period. The proxy's own redirects say nothing, and are left out."""
+
+    successes_by_node: Counter[str] = field(default_factory=Counter)
+    errors_by_node: Counter[str] = field(default_factory=Counter)
+    errors_by_cause: Counter[FailingRoute.Cause.ValueType] = field(default_factory=Counter)
+    #: The highest and the lowest version are enough to tell a candidate from the stable one.
+    failing_versions: set[int] = field(default_factory=set)
+    #: Whether requests were waiting for a task.
+    is_holding: bool = False
+
+    @property
+    def errors(self) -> int:
+        """The requests that have failed."""
+        return self.errors_by_cause.total()
+
+    @property
+    def successes(self) -> int:
+        """The requests that a task has answered with a status below 500."""
+        return self.successes_by_node.total()
+
+    @property
+    def error_percent(self) -> float:
+        """From 0 to 100."""
+        return 100 * self.errors / max(1, self.errors + self.successes)
+
+
+def combined(periods: Iterable[Results]) -> Results:
+    """Returns the sum."""
+    total = Results()
+    for each in periods:
+        _add(total, each)
+    return total
+
+
+def _add(total: Results, more: Results) -> None:
+    total.successes_by_node.update(more.successes_by_node)
+    total.errors_by_node.update(more.errors_by_node)
+    total.errors_by_cause.update(more.errors_by_cause)
+    total.is_holding |= more.is_holding
+    if versions := total.failing_versions | more.failing_versions:
+        total.failing_versions = {min(versions), max(versions)}
+
+
+class ResultTable:
+    """Collects results until `RouteJudge` takes them, which it does from another thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._by_service: dict[str, dict[HostAndPath, Results]] = {}
+        #: The IDs of the services whose successes matter too.
+        self.watched: Collection[str] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether `take` would return nothing."""
+        return not self._by_service
+
+    def record(self, node_id: str, counts: Sequence[RouteCounts]) -> None:
+        """Adds a node's report. Its routes must exist."""
+        by_route: dict[tuple[str, HostAndPath], list[RouteCounts]] = {}
+        for each in counts:
+            by_route.setdefault((each.service_id, (each.host, each.path)), []).append(each)
+        is_truncated = len(counts) >= defaults.TRAFFIC_REPORT_ITEMS
+        with self._lock:
+            for (service_id, route), rows in by_route.items():
+                has_trouble = any(each.errors or each.unanswered for each in rows) or _is_holding(rows)
+                if has_trouble or service_id in self.watched or service_id in self._by_service:
+                    total = self._by_service.setdefault(service_id, {}).setdefault(route, Results())
+                    _add(total, _results(node_id, rows, is_truncated=is_truncated))
+
+    def take(self) -> dict[str, dict[HostAndPath, Results]]:
+        """Returns the results since the last call, by service ID and route."""
+        with self._lock:
+            taken, self._by_service = self._by_service, {}
+        return taken
+
+
+def _is_holding(rows: Sequence[RouteCounts]) -> bool:
+    return all(each.in_flight and not each.spec_version for each in rows)
+
+
+def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -> Results:
+    results = Results(is_holding=_is_holding(rows) and not is_truncated)
+    causes = results.errors_by_cause
+    of_tasks = [each for each in rows if each.spec_version]
+    if is_truncated and not of_tasks:  # only the row of the whole route had room
+        of_tasks = list(rows)
+    for each in of_tasks:
+        successes = each.successes if each.HasField("successes") else max(0, each.requests - each.errors)
+        results.successes_by_node[node_id] += successes
+        causes[FailingRoute.CAUSE_ERROR_STATUS] += max(0, each.errors - each.connection_errors)
+        causes[FailingRoute.CAUSE_CONNECTION] += each.connection_errors
+        causes[FailingRoute.CAUSE_NO_ANSWER] += each.unanswered
+        if each.spec_version and (each.errors or each.unanswered):
+            results.failing_versions.add(each.spec_version)
+    # If a client leaves while the proxy still tries to connect, only the route counts an error.
+    others = sum(each.errors for each in rows if not each.spec_version) - sum(each.errors for each in of_tasks)
+    causes[FailingRoute.CAUSE_CONNECTION if of_tasks else FailingRoute.CAUSE_NO_TASK] += max(0, others)
+    results.errors_by_node[node_id] = results.errors
+    return results
