@@ -43,7 +43,7 @@ from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample
 from orch._teams import Teams
-from orch._usage import Usage, UsageCurve
+from orch._usage import RequestCounts, Usage, UsageCurve
 from orch._volumes import Volumes
 from orch._watched_copy import WatchedChange, WatchedCopy
 from orch_compose.loaded_stack import LoadedStack
@@ -132,6 +132,7 @@ __all__ = [
     "Progress",
     "Registries",
     "RemovalTimeoutError",
+    "RequestCounts",
     "ResourceExhausted",
     "RouteReport",
     "Routes",

@@ -16,12 +16,14 @@ from orch._convergence.wait import WAIT_TIMEOUT_S
 from orch._node_calls import ask_nodes
 from orch._nodes import Nodes
 from orch._services import Services
+from orch._usage import RequestCounts, read_requests
 from orch_model.ingress.listing import ServiceRoute, routes_digest, service_routes
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.route_problems import NO_INGRESS, route_problems, serving_nodes
 from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
 from orch_proto.control_pb2 import ClusterInfoResponse, Filter, ListTrafficRequest, RouteTraffic
-from orch_proto.node_pb2 import NodeCall, RoutesServedCall
+from orch_proto.node_pb2 import NodeCall, RoutesServedCall, UsageCall
 from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import NotFound, rpc_errors
 from orch_support.clock import now_unix_ms
@@ -123,6 +125,20 @@ class Routes:
             return root.decode()
         advice = "it is created for the first route; deploy a service with `x-orch: {routes: [shop.localhost]}`"
         raise NotFound("cannot export the root of the local CA", "there is none yet", advice)
+
+    async def history(
+        self, service_id: str, span_ms: int = defaults.USAGE_FINE_KEPT_MS, *, steps: int = 60, wait_ms: int = 0
+    ) -> RequestCounts:
+        """Returns the recent requests, errors and response times of a service's routes, without those that redirect.
+
+        Args:
+            service_id: the service's ID.
+            span_ms: how far to look back, at most a day. Steps are multiples of 10 s, and beyond an hour of 5 min.
+            steps: the most steps to return.
+            wait_ms: how long to wait for a slow node, if less than for other calls.
+        """
+        call = UsageCall(detail=UsageCall.DETAIL_REQUESTS, service_id=service_id, steps=steps, wait_ms=wait_ms)
+        return await read_requests(self._connection, call, span_ms)
 
     async def traffic(self, service: str = "") -> builtins.list[RouteTraffic]:
         """Returns the requests of each route on all nodes, in total and by version of the tasks. Redirects have none.

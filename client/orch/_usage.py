@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from operator import add
 from typing import Final
 
 from orch._connection.connection import Connection
 from orch._node_calls import ask_nodes
-from orch_model.usage import COLUMNS, unpack
+from orch_model.usage import COLUMNS, RESPONSE_BOUNDS_MS, request_columns, unpack
 from orch_proto import defaults
-from orch_proto.node_pb2 import NodeCall, UsageCall, UsageSeries
+from orch_proto.node_pb2 import NodeCall, NodeCallResult, UsageCall, UsageSeries
 from orch_support.clock import now_unix_ms
 
 #: The time that nodes have to record a step after its end.
@@ -56,16 +57,86 @@ class Usage:
     errors: dict[str, str] = field(default_factory=dict)
 
 
-async def read_usage(
-    connection: Connection, call: UsageCall, span_ms: int, node: str, among: Collection[str] | None = None
-) -> Usage:
-    """Fits at most `call.steps` steps to a period that ends now and to the nodes' resolution, and asks the nodes."""
+@dataclass(frozen=True)
+class RequestCounts:
+    """The requests to a service's routes over a period, in steps of equal length, summed over the ingress nodes."""
+
+    #: When the first step starts.
+    since_unix_ms: int
+    #: When the counts end. The last step may be incomplete.
+    until_unix_ms: int
+    #: The length of a step.
+    step_ms: int
+    #: The number of requests that ended in each step.
+    requests: Sequence[float]
+    #: How many of them failed.
+    failures: Sequence[float]
+    #: A histogram of response times: the number of responses in each step, by a bucket's upper bound in milliseconds.
+    responses: dict[float, Sequence[float]]
+    #: Why nodes gave no figures, by host name. Nodes that are down are not asked.
+    errors: dict[str, str]
+
+    def response_ms(self, step: int, share: float) -> float | None:
+        """Estimates the time within which a share of a step's responses began, such as 0.5 for the median.
+
+        Like Prometheus, it interpolates within a bucket, and stops at the last finite bound. None without responses.
+        """
+        rank = share * sum(counts[step] for counts in self.responses.values())
+        lower = 0.0
+        for upper, counts in self.responses.items():
+            if counts[step] and rank <= counts[step]:
+                return lower if math.isinf(upper) else lower + (upper - lower) * rank / counts[step]
+            rank -= counts[step]
+            lower = upper
+        return None
+
+
+def _fit_steps(call: UsageCall, span_ms: int) -> int:
+    """Fits at most `call.steps` steps to a period that ends now. Returns until when the nodes have recorded it."""
     span_ms = min(max(span_ms, 1), defaults.USAGE_COARSE_KEPT_MS)
     unit_ms = defaults.USAGE_FINE_STEP_MS if span_ms <= defaults.USAGE_FINE_KEPT_MS else defaults.USAGE_COARSE_STEP_MS
     call.step_ms = math.ceil(span_ms / (max(call.steps, 1) * unit_ms)) * unit_ms
     call.steps = min(call.steps, math.ceil(span_ms / call.step_ms))
     recorded_until = (now_unix_ms() - _SAMPLING_MS) // defaults.USAGE_FINE_STEP_MS * defaults.USAGE_FINE_STEP_MS
     call.since_unix_ms = math.ceil(recorded_until / unit_ms) * unit_ms - call.steps * call.step_ms
+    return recorded_until
+
+
+async def read_requests(connection: Connection, call: UsageCall, span_ms: int) -> RequestCounts:
+    """Asks the ingress nodes for a service's requests in a period that ends now, and adds them up."""
+    until_unix_ms = _fit_steps(call, span_ms)
+    totals = [[0.0] * call.steps for _ in range(2 + len(RESPONSE_BOUNDS_MS))]
+    errors = {}
+    for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of requests", ""):
+        try:
+            _add_requests(totals, response.result)
+        except ValueError as error:
+            errors[response.node_hostname] = str(error)
+    requests, failures, *buckets = totals
+    responses: dict[float, Sequence[float]] = dict(zip(RESPONSE_BOUNDS_MS, buckets, strict=True))
+    return RequestCounts(call.since_unix_ms, until_unix_ms, call.step_ms, requests, failures, responses, errors)
+
+
+def _add_requests(totals: list[list[float]], result: NodeCallResult) -> None:
+    """Adds one node's columns, or raises `ValueError` with the reason why it has none."""
+    if not result.usage.counts_requests:
+        raise ValueError(result.error.message or "its version of orch keeps no history of requests")
+    if not result.usage.series:
+        return
+    series = result.usage.series[0]
+    columns = request_columns(series)
+    part = slice(series.first_step, series.first_step + len(columns[0]))
+    if part.stop > len(totals[0]):
+        raise ValueError("the figures do not fit the period")
+    for total, column in zip(totals, columns, strict=True):
+        total[part] = map(add, total[part], column)
+
+
+async def read_usage(
+    connection: Connection, call: UsageCall, span_ms: int, node: str, among: Collection[str] | None = None
+) -> Usage:
+    """Asks the nodes for their usage in a period that ends now."""
+    _fit_steps(call, span_ms)
     usage = Usage(call.since_unix_ms, call.step_ms, call.steps)
     for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of usage", node, among=among):
         result = response.result.usage

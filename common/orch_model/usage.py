@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from array import array
 from collections.abc import Iterable
 from typing import Final
 
+from orch_proto.node_pb2 import UsageSeries
+
 #: The fields of `UsageSeries` that have a value for each step.
 COLUMNS: Final = ("cpu", "cpu_peak", "memory", "disk")
 VALUE_BYTES: Final = 4
+#: The upper bounds of the buckets in which response times are counted. Saved histories depend on them.
+RESPONSE_BOUNDS_MS: Final = (5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, math.inf)
 
 
 def pack(values: Iterable[float]) -> bytes:
@@ -29,3 +34,16 @@ def unpack(data: bytes) -> array[float]:
     if len(data) % VALUE_BYTES or not is_plausible:
         raise ValueError("the figures are not valid")
     return array("f", values)
+
+
+def request_columns(series: UsageSeries) -> list[array[float]]:
+    """Decodes the requests, the errors, and the responses in each bucket.
+
+    Raises:
+        ValueError: a column is missing or not valid, or their lengths differ.
+    """
+    zeros = bytes(len(series.requests))
+    packed = [data or zeros for data in (series.requests, series.errors, *series.responses)]
+    if len(series.responses) != len(RESPONSE_BOUNDS_MS) or any(len(data) != len(zeros) for data in packed):
+        raise ValueError("the figures are not complete")
+    return list(map(unpack, packed))

@@ -1173,7 +1173,7 @@ Global___TaskStatsResult: _TypeAlias = TaskStatsResult  # noqa: Y015
 
 @_typing.final
 class UsageCall(_message.Message):
-    """Reads the node's history of usage. The result always has the series of the whole node."""
+    """Reads the node's history of usage. Except for requests, the result always has the series of the whole node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1187,12 +1187,16 @@ class UsageCall(_message.Message):
         DETAIL_SERVICES: UsageCall._Detail.ValueType  # 1
         """A series for each service: the sum of its tasks on the node."""
         DETAIL_TASKS: UsageCall._Detail.ValueType  # 2
+        DETAIL_REQUESTS: UsageCall._Detail.ValueType  # 1480
+        """The requests that the node has received for the routes of `service_id`. Only ingress nodes are asked."""
 
     class Detail(_Detail, metaclass=_DetailEnumTypeWrapper): ...
     DETAIL_UNSPECIFIED: UsageCall.Detail.ValueType  # 0
     DETAIL_SERVICES: UsageCall.Detail.ValueType  # 1
     """A series for each service: the sum of its tasks on the node."""
     DETAIL_TASKS: UsageCall.Detail.ValueType  # 2
+    DETAIL_REQUESTS: UsageCall.Detail.ValueType  # 1480
+    """The requests that the node has received for the routes of `service_id`. Only ingress nodes are asked."""
 
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     STEP_MS_FIELD_NUMBER: _builtins.int
@@ -1286,6 +1290,9 @@ class UsageSeries(_message.Message):
     CPU_PEAK_FIELD_NUMBER: _builtins.int
     MEMORY_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    RESPONSES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """Both are empty for a node."""
     stack_id: _builtins.str
@@ -1305,9 +1312,16 @@ class UsageSeries(_message.Message):
     """The highest reading of each step, in cores and in bytes. Memory is 0 in a step without a reading."""
     memory: _builtins.bytes
     disk: _builtins.bytes
+    requests: _builtins.bytes
+    """DETAIL_REQUESTS has these counts instead. Except for the first, a column of zeros is empty."""
+    errors: _builtins.bytes
     @_builtins.property
     def latest(self) -> Global___UsageReading:
         """The last 10 seconds. Absent if it no longer runs, or if the node has no recent reading."""
+
+    @_builtins.property
+    def responses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """A histogram of response times: a column for each of `orch_model.usage.RESPONSE_BOUNDS_MS`."""
 
     def __init__(
         self,
@@ -1326,10 +1340,13 @@ class UsageSeries(_message.Message):
         cpu_peak: _builtins.bytes = ...,
         memory: _builtins.bytes = ...,
         disk: _builtins.bytes = ...,
+        requests: _builtins.bytes = ...,
+        errors: _builtins.bytes = ...,
+        responses: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["latest", b"latest"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "cpu_peak", b"cpu_peak", "disk", b"disk", "failure", b"failure", "first_step", b"first_step", "latest", b"latest", "memory", b"memory", "service_id", b"service_id", "service_name", b"service_name", "since_unix_ms", b"since_unix_ms", "slot", b"slot", "stack_id", b"stack_id", "task_id", b"task_id", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "cpu_peak", b"cpu_peak", "disk", b"disk", "errors", b"errors", "failure", b"failure", "first_step", b"first_step", "latest", b"latest", "memory", b"memory", "requests", b"requests", "responses", b"responses", "service_id", b"service_id", "service_name", b"service_name", "since_unix_ms", b"since_unix_ms", "slot", b"slot", "stack_id", b"stack_id", "task_id", b"task_id", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1342,7 +1359,10 @@ class UsageResult(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     SERIES_FIELD_NUMBER: _builtins.int
     DISK_SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    COUNTS_REQUESTS_FIELD_NUMBER: _builtins.int
     disk_size_bytes: _builtins.int
+    counts_requests: _builtins.bool
+    """Set in an answer to DETAIL_REQUESTS. It tells a node without requests from one of 0.1.0, which keeps none."""
     @_builtins.property
     def node(self) -> Global___UsageSeries: ...
     @_builtins.property
@@ -1353,10 +1373,11 @@ class UsageResult(_message.Message):
         node: Global___UsageSeries | None = ...,
         series: _abc.Iterable[Global___UsageSeries] | None = ...,
         disk_size_bytes: _builtins.int = ...,
+        counts_requests: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_size_bytes", b"disk_size_bytes", "node", b"node", "series", b"series"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_requests", b"counts_requests", "disk_size_bytes", b"disk_size_bytes", "node", b"node", "series", b"series"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

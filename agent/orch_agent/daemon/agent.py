@@ -159,7 +159,9 @@ class Agent:
         self._runtime_link.on_connected = self._worker.runtime_connected
         self._network_link.on_connected = self._network_connected
         self._stats = StatsReader(self._runtime)
-        self._usage = UsageRecorder(self._runtime, self._worker.controllers, options.state_dir / "usage")
+        self._usage = UsageRecorder(
+            self._runtime, self._worker.controllers, options.state_dir / "usage", self._traffic.take_counts
+        )
         self._relay = self._create_relay(context)
         self._calls = self._create_call_handler()
         description = describe_node(membership.hostname or options.hostname, membership.data_path_address)

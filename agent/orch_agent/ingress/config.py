@@ -9,6 +9,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
+from orch_model.usage import RESPONSE_BOUNDS_MS
 
 #: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE``. The longest key wins.
 ROUTES_MAP: Final = "routes.map"
@@ -24,6 +25,9 @@ EMPTY, DRAINING = "empty", "draining"
 MAPS: Final = (SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
+#: A histogram of each backend's response times. HAProxy's own `rtime` will not do: it is a moving average over about
+#: 1,024 requests, which may span a second or a week.
+TIMES_TABLE: Final = "times"
 #: The name of the backend, and of a server in each backend, that lead to the process that took over in a reload.
 SUCCESSOR: Final = "successor"
 CERTIFICATE_LIST: Final = "certificates.list"
@@ -78,6 +82,12 @@ _REMOVE_FORGEABLE: Final = "\n  ".join(
             for number, name in enumerate(_CDN_HEADERS)
         ),
     )
+)
+#: "allow" skips the remaining rules, so a fast response passes the fewest.
+_COUNT_TIME: Final = "\n  ".join(
+    f"http-response {action} if {{ var(txn.elapsed) -m int le {bound_ms} }}"
+    for bucket, bound_ms in enumerate(RESPONSE_BOUNDS_MS[:-1])
+    for action in (f"sc-inc-gpc({bucket},2)", "allow")
 )
 _LOOPBACK: Final = ("127.0.0.0/8", "::1")
 #: RFC 1918, RFC 6598 (which VPNs use), RFC 4193 and link-local addresses.
@@ -192,6 +202,10 @@ unless {{ var(txn.route) -m found }}
   use_backend %[var(txn.route),field(1,:)] if {{ var(txn.route) -m found }}
   default_backend successor
 
+# It only holds the table. An agent would take a further backend for that of a route.
+frontend {TIMES_TABLE} from clients
+  stick-table type string len 16 size 100k store gpc({len(RESPONSE_BOUNDS_MS)})
+
 defaults relay
   mode http
   timeout connect 5s
@@ -223,6 +237,7 @@ hdr Retry-After 5 hdr Cache-Control no-store
   acl redirects var(txn.route),field(3,:) -m len 1:
   acl strips var(txn.route),field(4,:) -m len 1:
   http-request redirect prefix https://%[var(txn.host)] code 308 if !redirects {{ var(txn.proto) -m str http }}
+  http-request set-var(txn.started) date(0,ms)
   http-request set-var(txn.hold) be_name,map({HOLDING_MAP}) if !redirects
   http-request deny deny_status 503 if {{ var(txn.hold) -m found }} {{ be_conn gt CROWD }}
   http-request lua.hold if {{ var(txn.hold) -m str {DRAINING} }}
@@ -245,6 +260,12 @@ hdr Retry-After 5 hdr Cache-Control no-store
   http-response set-var-fmt(txn.stream) %b/%s \
 if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-stream }}
   http-response track-sc2 var(txn.stream) table {STREAMS_TABLE} if {{ var(txn.stream) -m found }}
+  # Other responses are counted by the time until their headers arrived. These rules must come last.
+  http-response allow if {{ var(txn.stream) -m found }}
+  http-response track-sc2 be_name table {TIMES_TABLE}
+  http-response set-var(txn.elapsed) date(0,ms),sub(txn.started)
+  {_COUNT_TIME}
+  http-response sc-inc-gpc({len(RESPONSE_BOUNDS_MS) - 1},2)
 """.replace("\\\n", "")
 
 

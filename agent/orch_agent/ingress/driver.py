@@ -19,7 +19,7 @@ from orch_agent.errors import CommandRefused, LinkRefused
 from orch_agent.ingress import config, desired
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.process import HaproxyFiles
-from orch_agent.ingress.reports import COUNTERS, Sample
+from orch_agent.ingress.reports import COUNTERS, TIME_COUNTERS, Sample
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto import defaults
@@ -271,7 +271,7 @@ class Driver:
         for key in routes.keys() - present:
             backend = self._use(self.free.pop(0), service_id)
             # HAProxy cannot reset the counters of the previous route.
-            self._sample(backend, None, (await self.api.stat(_COLUMNS, backend.name))[backend.name, _ROUTE_ROW])
+            self._sample(backend, None, (await self._read_rows(backend.name))[backend.name, _ROUTE_ROW])
             backend.route = key
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
         ports: dict[RouteKey | None, dict[RouteEndpoint, int]] = {
@@ -375,7 +375,7 @@ class Driver:
         backends = self._by_service.get(service_id, {})
         targets = self._targets(service_id)
         for backend in [each for each in backends.values() if each.retiring or each.removed_at_s]:
-            rows = await self.api.stat(_COLUMNS, backend.name)
+            rows = await self._read_rows(backend.name)
             for key in list(backend.retiring):
                 await self._retire_server(backend, key, rows[backend.name, key.name])
             if backend.name in self._maps[config.HOLDING_MAP]:
@@ -417,7 +417,7 @@ class Driver:
 
     async def samples(self) -> list[Sample]:
         """Returns a sample of each route and each of its servers."""
-        rows = await self.api.stat(_COLUMNS)
+        rows = await self._read_rows()
         found = (
             self._sample(backend, key, rows[backend.name, key.name if key else _ROUTE_ROW])
             for backend in self.backends.values()
@@ -425,8 +425,17 @@ class Driver:
         )
         return [sample for sample in found if sample is not None]
 
+    async def _read_rows(self, backend: str = "") -> dict[tuple[str, str], dict[str, str]]:
+        """Returns the counters of one backend or all, by backend and row."""
+        rows = await self.api.stat(_COLUMNS, backend or "-1")
+        for name, times in (await self.api.table(config.TIMES_TABLE, backend)).items():
+            rows[name, _ROUTE_ROW] |= times
+        return rows
+
     def _sample(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> Sample | None:
-        now = Counter({name: int(row[name]) for name in COUNTERS if row[name] not in ("", "0")})
+        now = Counter(
+            {name: int(row[name]) for name in (*COUNTERS, *TIME_COUNTERS) if row.get(name, "") not in ("", "0")}
+        )
         key = (backend.name, server.name if server else _ROUTE_ROW)
         before = self._counted.get(key, Counter())
         self._counted[key] = now

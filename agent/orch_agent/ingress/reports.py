@@ -7,12 +7,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch_agent.ingress.desired import RouteKey, ServerKey
+from orch_model.usage import RESPONSE_BOUNDS_MS
 
 #: The columns of ``show stat`` that only grow. Responses are counted when they end.
 COUNTERS: Final = (
     *("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt"),
     *("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other"),
 )
+#: The further counters of a route as a whole: its responses in each bucket of `RESPONSE_BOUNDS_MS`.
+TIME_COUNTERS: Final = tuple(f"gpc{bucket}" for bucket in range(len(RESPONSE_BOUNDS_MS)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +25,7 @@ class Sample:
     route: RouteKey
     #: None for the route as a whole, which includes redirects, held requests and those that no task answered.
     server: ServerKey | None
-    #: How much each of `COUNTERS` has grown since the previous sample of this row, also across restarts.
+    #: How much each counter has grown since the previous sample of this row, also across restarts.
     increase: Mapping[str, int]
     #: The number of open requests, including held ones and WebSockets.
     in_flight: int

@@ -106,6 +106,12 @@ class RuntimeApi:
         rows = (line.split(",", max(positions.values()) + 1) for line in lines)
         return {(row[0], row[1]): {name: row[position] for name, position in positions.items()} for row in rows}
 
+    async def table(self, name: str, key: str = "") -> dict[str, dict[str, str]]:
+        """Returns one entry of a stick table or all, by key. A table that does not exist has none."""
+        rows = await self.rows(f"show table {name} key {key}" if key else f"show table {name}")
+        entries = (dict(word.split("=", 1) for word in words if "=" in word) for words in rows)
+        return {entry["key"]: entry for entry in entries if "key" in entry}
+
     async def follow(self, ring: str, on_line: Callable[[str], None]) -> None:
         """Passes on each new line of a ring buffer, through a second connection, until `close`."""
         reader, writer = await asyncio.open_unix_connection(self._path)

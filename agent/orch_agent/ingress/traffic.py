@@ -1,4 +1,4 @@
-"""Counts the requests of each route and version, for Prometheus and for the leader.
+"""Counts the requests of each route and version, for Prometheus, the leader and the history of usage.
 
 HAProxy deletes a server's counters with the server, and cannot reset a backend's. So the agent adds up their increases.
 """
@@ -9,23 +9,28 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.ingress.desired import RouteKey
 from orch_agent.ingress.hanging import HangDetector
-from orch_agent.ingress.reports import Sample
+from orch_agent.ingress.reports import TIME_COUNTERS, Sample
 from orch_agent.ingress.service import Ingress
+from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import RequestsHeld, RouteCounts, TrafficReport
 from orch_support.units import MAX_UINT32
 
 _CODES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx", "other")
 _LABELS: Final = ("stack", "service", "host", "path")
+_BUCKET_LABELS: Final = tuple(str(bound_ms / 1000).replace("inf", "+Inf") for bound_ms in RESPONSE_BOUNDS_MS)
+#: How long a busy HAProxy may hold up the history of usage. Late counts go into the next step.
+_HISTORY_WAIT_S: Final = 0.5
 
 
 @dataclass(slots=True)
@@ -42,6 +47,8 @@ class _Series:
     reported_errors: int = 0
     #: How a version's requests have ended since the last report, by the field of `RouteCounts`.
     results: Counter[str] = field(default_factory=Counter)
+    #: What `take_counts` has returned so far.
+    taken: Counter[str] = field(default_factory=Counter)
     sampled_at_s: float = 0.0
 
 
@@ -100,6 +107,24 @@ class TrafficCounter:
                 series.reported_requests = series.requests
                 series.reported_errors = series.errors
         return report
+
+    async def take_counts(self) -> dict[str, list[int]]:
+        """Returns the requests, the errors and the responses in each bucket since the last call, by service ID."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HISTORY_WAIT_S):
+                await self._read()
+        services = self._assigned().services
+        found: dict[str, Counter[str]] = {}
+        for service_id in {route.service_id for route, _ in self._series} & services.keys():
+            found[service_id] = Counter()
+            for route in services[service_id].routes:
+                series = self._series.get((RouteKey(service_id, route.host, route.path), 0))
+                if series is not None and not route.redirect:
+                    totals = Counter(series.sums)
+                    totals.update(requests=series.requests, errors=series.errors)
+                    found[service_id] += totals - series.taken
+                    series.taken = totals
+        return {key: [counts[name] for name in ("requests", "errors", *TIME_COUNTERS)] for key, counts in found.items()}
 
     async def metrics(self) -> Iterator[Metric]:
         """Returns the current value of every series. The result may be read in another thread."""
@@ -174,6 +199,7 @@ def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterato
     in_flight = GaugeMetricFamily("orch_route_requests_in_flight", "Open and held requests", labels=_LABELS)
     sent = CounterMetricFamily("orch_route_version_requests", "Requests sent to a version's tasks", labels=by_version)
     failed = CounterMetricFamily("orch_route_version_errors", "Requests that those tasks failed", labels=by_version)
+    times = HistogramMetricFamily("orch_route_response_seconds", "Time until a task's response begins", labels=_LABELS)
     for labels, version, series in all_series:
         if version:
             sent.add_metric([*labels, str(version)], series.requests)
@@ -182,4 +208,6 @@ def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterato
             in_flight.add_metric(labels, series.in_flight)
             for code in _CODES:
                 requests.add_metric([*labels, code], series.sums[f"hrsp_{code}"])
-    yield from (requests, in_flight, sent, failed)
+            counts = accumulate(series.sums[name] for name in TIME_COUNTERS)
+            times.add_metric(labels, list(zip(_BUCKET_LABELS, counts, strict=True)), sum_value=None)
+    yield from (requests, in_flight, times, sent, failed)

@@ -1,4 +1,4 @@
-"""Samples the usage of the node and its tasks, and keeps the history in a file."""
+"""Samples the usage of the node and its tasks and the requests to routes, and keeps the history in files."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import os
 import shutil
 import threading
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -14,6 +14,8 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.faults import FaultBoundary
+from orch_agent.observability.request_history import RequestHistory
 from orch_agent.observability.usage_history import Reading, UsageHistory
 from orch_agent.runtime import Runtime
 from orch_agent.task.controller import TaskController
@@ -37,19 +39,32 @@ class _Counter(NamedTuple):
 
 
 class UsageRecorder:
-    """Keeps the node's `UsageHistory`, which only threads touch.
+    """Keeps the node's `UsageHistory` and `RequestHistory`, which only threads touch.
 
     Args:
         runtime: reads the counters of containers.
         controllers: a live view of the node's tasks by ID.
-        directory: holds the file. Its file system is the disk that is measured.
+        directory: holds the files. Its file system is the disk that is measured.
+        take_requests: returns the counts of each routed service since its previous call.
     """
 
-    def __init__(self, runtime: Runtime, controllers: Mapping[str, TaskController], directory: Path) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        controllers: Mapping[str, TaskController],
+        directory: Path,
+        take_requests: Callable[[], Awaitable[dict[str, list[int]]]],
+    ) -> None:
         self._runtime = runtime
         self._controllers = controllers
         self._file = directory / "history"
         self._history = UsageHistory()
+        self._take_requests = take_requests
+        self._requests = RequestHistory()
+        self._files: dict[Path, UsageHistory | RequestHistory] = {
+            self._file: self._history,
+            directory / "requests": self._requests,
+        }
         self._lock = threading.Lock()
         self._ended: dict[str, tuple[Task, TaskStatus]] = {}
         self._counters: dict[str, _Counter] = {}
@@ -64,6 +79,8 @@ class UsageRecorder:
     def answer(self, call: UsageCall) -> UsageResult:
         """Answers a call. It blocks."""
         with self._lock:
+            if call.detail == UsageCall.DETAIL_REQUESTS:
+                return self._requests.answer(call)
             result = self._history.answer(call, now_unix_ms())
         result.disk_size_bytes = self._disk_size_bytes
         return result
@@ -80,6 +97,8 @@ class UsageRecorder:
                 tasks = await self._read_tasks()
                 ended, self._ended = self._ended, {}
                 await asyncio.to_thread(self._record, end - _STEP_MS, tasks, list(ended.values()))
+                with FaultBoundary("history of requests"):
+                    await asyncio.to_thread(self._record_requests, end - _STEP_MS, await self._take_requests())
                 if end % defaults.USAGE_COARSE_STEP_MS == 0:
                     await asyncio.to_thread(self._save)
         finally:
@@ -122,6 +141,10 @@ class UsageRecorder:
             for task, status in ended:
                 self._history.record_end(task, status)
 
+    def _record_requests(self, at_unix_ms: int, services: dict[str, list[int]]) -> None:
+        with self._lock:
+            self._requests.record(at_unix_ms, services)
+
     def _close(self, ended: list[tuple[Task, TaskStatus]]) -> None:
         """Saves the history, with the tasks that have ended since the last sample."""
         with self._lock:
@@ -131,20 +154,25 @@ class UsageRecorder:
 
     def _load(self) -> None:
         self._read_node()
-        try:
-            with self._lock, suppress(FileNotFoundError):
-                self._history.load(self._file.read_bytes())
-        except (OSError, DecodeError, ValueError) as error:
-            log.warning("usage.unreadable", file=str(self._file), why=str(error))
+        for file, history in self._files.items():
+            try:
+                with self._lock, suppress(FileNotFoundError):
+                    history.load(file.read_bytes())
+            except (OSError, DecodeError, ValueError) as error:
+                log.warning("usage.unreadable", file=str(file), why=str(error))
 
     def _save(self) -> None:
-        with self._lock:
-            data = self._history.dump()
-        try:
-            self._file.parent.mkdir(exist_ok=True)
-            write_file(self._file, data)
-        except OSError as error:
-            log.warning("usage.not_saved", file=str(self._file), why=str(error))
+        for file, history in self._files.items():
+            with self._lock:
+                data = history.dump()
+            try:
+                file.parent.mkdir(exist_ok=True)
+                if data:
+                    write_file(file, data)
+                else:
+                    file.unlink(missing_ok=True)
+            except OSError as error:
+                log.warning("usage.not_saved", file=str(file), why=str(error))
 
 
 def _cores(before: _Counter, now: _Counter) -> float:

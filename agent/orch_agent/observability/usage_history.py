@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
-from array import array
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from orch_agent.observability.usage_tiers import Tier, new_tiers, select_steps
 from orch_model.usage import COLUMNS, pack, unpack
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
@@ -29,70 +28,30 @@ class Reading(NamedTuple):
 
 
 @dataclass
-class _Tier:
-    """The `COLUMNS` at one resolution. The first holds the sum of each step's readings, and the others their peak."""
-
-    step_ms: int
-    kept_ms: int
-    columns: list[array[float]]
-    #: The number of the first step, counted from the epoch.
-    first: int = 0
-
-    def add(self, at_unix_ms: int, reading: Reading) -> None:
-        step = at_unix_ms // self.step_ms
-        self.expire(at_unix_ms)
-        if step < self.first or not self.columns[0]:
-            self.first = step
-        length = step - self.first + 1
-        for column in self.columns:
-            del column[length:]  # the clock was set back
-            column.extend([0.0] * (length - len(column)))
-        sums, *peaks = self.columns
-        sums[-1] += reading.cores
-        for column, value in zip(peaks, reading, strict=False):
-            column[-1] = max(column[-1], value)
-
-    def expire(self, now_unix_ms: int) -> None:
-        oldest_step = (now_unix_ms - self.kept_ms) // self.step_ms - 1
-        count = oldest_step - self.first
-        if count > 0:
-            self.first += count
-            for column in self.columns:
-                del column[:count]
-
-
-@dataclass
 class _Track:
     """The history of the node, of a service's tasks on it, or of one task."""
 
     about: UsageSeries
-    tiers: list[_Tier] = field(default_factory=list)
+    #: They have the `COLUMNS`. The first holds the sum of each step's readings, and the others their peak.
+    tiers: list[Tier] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         count = len(COLUMNS) - 1 if self.about.service_id else len(COLUMNS)  # only the node has a disk
-        for step_ms, kept_ms in (
-            (_STEP_MS, defaults.USAGE_FINE_KEPT_MS),
-            (defaults.USAGE_COARSE_STEP_MS, defaults.USAGE_COARSE_KEPT_MS),
-        ):
-            self.tiers.append(_Tier(step_ms, kept_ms, [array("f") for _ in range(count)]))
+        self.tiers = new_tiers(count)
 
     def add(self, at_unix_ms: int, reading: Reading) -> None:
         self.about.since_unix_ms = min(self.about.since_unix_ms or at_unix_ms, at_unix_ms)
         self.about.until_unix_ms = at_unix_ms + _STEP_MS
         for tier in self.tiers:
-            tier.add(at_unix_ms, reading)
+            tier.advance(at_unix_ms)
+            sums, *peaks = tier.columns
+            sums[-1] += reading.cores
+            for column, value in zip(peaks, reading, strict=False):
+                column[-1] = max(column[-1], value)
 
     def series(self, call: UsageCall, lifetime: UsageSeries) -> UsageSeries:
         """Returns the requested steps. CPU is averaged over the part of each step that lies within `lifetime`."""
-        fine, coarse = self.tiers
-        fits_coarse = call.step_ms % coarse.step_ms == 0 and call.since_unix_ms % coarse.step_ms == 0
-        tier = coarse if fits_coarse else fine
-        # A requested step covers `width` values of a column, and the first one begins at the index `offset`.
-        width = max(call.step_ms // tier.step_ms, 1)
-        offset = call.since_unix_ms // tier.step_ms - tier.first
-        recorded_steps = math.ceil((len(tier.columns[0]) - offset) / width)
-        steps = range(max(-offset // width, 0), min(recorded_steps, call.steps))
-        parts = [slice(max(offset + step * width, 0), offset + (step + 1) * width) for step in steps]
+        tier, steps, parts = select_steps(self.tiers, call)
         starts = (call.since_unix_ms + step * call.step_ms for step in steps)
         spans = (min(at + call.step_ms, lifetime.until_unix_ms) - max(at, lifetime.since_unix_ms) for at in starts)
         series = UsageSeries(first_step=steps.start if steps else 0)

@@ -37,6 +37,7 @@ from orch_manager.state.autolock import change_key, current_key, format_key
 from orch_manager.state.backups import settings_of
 from orch_manager.state.logins import add_credentials
 from orch_manager.state.queries import kind_of, redacted
+from orch_manager.state.routes import is_ingress
 from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
 from orch_manager.store.store import Store
@@ -47,7 +48,7 @@ from orch_model.services.modes import is_standalone
 from orch_proto import backups_pb2
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
-from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput
+from orch_proto.node_pb2 import LogLines, NodeCall, RelayOutput, UsageCall
 from orch_proto.objects_pb2 import Cluster, Node, Service, Task
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction
@@ -423,6 +424,8 @@ class ControlService(ControlServicer):
             nodes += self._calls.unattached_nodes()  # so that the user learns which ones were left out
         if wanted := set(request.node_ids):
             nodes = [node for node in nodes if node.id in wanted]
+        if request.call.usage.detail == UsageCall.DETAIL_REQUESTS:  # other nodes could only invent them
+            nodes = [node for node in nodes if is_ingress(self._store, node.id)]
         if request.call.HasField("image_resolve"):
             add_credentials(self._store, request.call.image_resolve)
         responses = await self._volumes.send(request.call, nodes)

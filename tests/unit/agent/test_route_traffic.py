@@ -16,6 +16,7 @@ import pytest
 from orch_agent.ingress.access_log import AccessLog
 from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from polling import until
@@ -28,7 +29,7 @@ async def scrape(traffic: TrafficCounter) -> dict[str, float]:
         " ".join([sample.name.removeprefix("orch_route_"), *filter(None, sample.labels.values())]): sample.value
         for family in await traffic.metrics()
         for sample in family.samples
-        if sample.value
+        if sample.value and family.type != "histogram"
     }
 
 
@@ -143,6 +144,36 @@ async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
     assert (await upgrade).status == 101
     assert await reported(traffic) == {(0, 0, 0, 1), (1, 1, 0, 1)}
     assert await reported(traffic) == {(0, 0, 0, 1), (1, 0, 0, 1)}
+
+
+@with_rig(backends=2)
+async def test_response_times_are_counted_once_and_without_streams(rig: Rig) -> None:
+    """A slow response is in a slow bucket. WebSockets and redirects are in none, and a new route inherits nothing."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    moved = route("www.test", redirect="shop.test")
+    await rig.assign("web", SHOP, moved, tasks=["t1"])
+    slow = asyncio.create_task(rig.ask("shop.test/slow"))
+    await until(lambda: rig.waiting)
+    await asyncio.sleep(0.11)
+    rig.release.set()
+    await slow
+    await rig.ask("www.test/")
+    assert (await rig.ask("shop.test/", UPGRADE)).status == 101
+    await requests_finish(traffic)
+    requests, errors, *buckets = (await traffic.take_counts())["web"]
+    assert (requests, errors, sum(buckets), sum(buckets[: RESPONSE_BOUNDS_MS.index(250)])) == (2, 0, 1, 0)
+    assert not any((await traffic.take_counts())["web"])
+    (histogram,) = (family for family in await traffic.metrics() if family.type == "histogram")
+    exported = {each.labels["le"]: each.value for each in histogram.samples if each.labels["host"] == "shop.test"}
+    assert (exported["0.1"], exported["+Inf"]) == (0, 1)
+
+    await rig.assign("web", moved)
+    await until(lambda: not rig.targets["web"])
+    await rig.assign("next", route("next.test"), tasks=["t2"])
+    await rig.ask("next.test/")
+    await requests_finish(traffic)
+    requests, _, *buckets = (await traffic.take_counts())["next"]
+    assert (requests, sum(buckets)) == (1, 1)
 
 
 @with_rig()

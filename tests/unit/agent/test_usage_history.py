@@ -32,6 +32,10 @@ def task(name: str, service: str = "web", slot: int = 1) -> Task:
     return Task(id=name, service_id=service, stack_id="shop", slot=slot)
 
 
+async def no_requests() -> dict[str, list[int]]:
+    return {}
+
+
 def ask(
     history: UsageHistory, since: int, step: int, steps: int, detail: UsageCall.Detail.ValueType = TASKS
 ) -> UsageResult:
@@ -128,7 +132,7 @@ def test_the_history_is_on_the_disk_before_it_replaces_the_old(tmp_path: Path, m
     """Otherwise a power cut leaves an empty file, and the whole day is lost."""
     file, was_replaced = tmp_path / "history", []
     monkeypatch.setattr(os, "fsync", lambda _: was_replaced.append(file.exists()))
-    UsageRecorder(cast("Any", None), {}, tmp_path)._save()
+    UsageRecorder(cast("Any", None), {}, tmp_path, no_requests)._save()
     assert was_replaced == [False, True]
 
 
@@ -142,7 +146,7 @@ def test_a_stop_keeps_the_tasks_that_ended_since_the_last_sample(tmp_path: Path)
             has_started.set()
             return []
 
-        recorder = UsageRecorder(cast("Any", SimpleNamespace(stats=stats)), {}, tmp_path)
+        recorder = UsageRecorder(cast("Any", SimpleNamespace(stats=stats)), {}, tmp_path, no_requests)
         running = asyncio.create_task(recorder.run())
         await has_started.wait()
         status = TaskStatus(state=TASK_STATE_FAILED, timestamp_unix_ms=START, reason=FAILURE_REASON_OOM)

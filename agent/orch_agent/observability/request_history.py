@@ -1,0 +1,81 @@
+"""The requests that this node has received for each service, wherever its tasks run.
+
+All figures are counts, so those of several steps and of several nodes add up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from orch_agent.observability.usage_tiers import Tier, new_tiers, select_steps
+from orch_model.usage import RESPONSE_BOUNDS_MS, pack, request_columns
+from orch_proto import defaults
+from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
+
+_COLUMNS: Final = 2 + len(RESPONSE_BOUNDS_MS)
+
+
+class RequestHistory:
+    """Records counts and answers a `UsageCall` for requests. It is not thread-safe."""
+
+    def __init__(self) -> None:
+        #: By service ID. The service with the latest request comes last.
+        self._tiers: dict[str, list[Tier]] = {}
+
+    def record(self, at_unix_ms: int, services: Mapping[str, Sequence[int]]) -> None:
+        """Adds the fine step that starts at a time. It has a value of each of `request_columns` for each service."""
+        for service_id, counts in services.items():
+            if not any(counts):
+                continue
+            self._tiers[service_id] = self._tiers.pop(service_id, None) or new_tiers(_COLUMNS)
+            for tier in self._tiers[service_id]:
+                tier.advance(at_unix_ms)
+                for column, count in zip(tier.columns, counts, strict=True):
+                    column[-1] += count
+        for service_id, tiers in list(self._tiers.items()):
+            for tier in tiers:
+                tier.expire(at_unix_ms)
+            if not tiers[-1].columns[0]:
+                del self._tiers[service_id]
+        unrouted = [service_id for service_id in self._tiers if service_id not in services]
+        for service_id in unrouted[: -defaults.USAGE_FINISHED_SERIES]:
+            del self._tiers[service_id]
+
+    def answer(self, call: UsageCall) -> UsageResult:
+        """Returns the series of the call's service, if it has had requests in the period."""
+        result = UsageResult(counts_requests=True)
+        if call.service_id in self._tiers:
+            tier, steps, parts = select_steps(self._tiers[call.service_id], call)
+            if steps:
+                columns = ([sum(column[part]) for part in parts] for column in tier.columns)
+                result.series.append(_series(call.service_id, steps.start, columns))
+        return result
+
+    def dump(self) -> bytes:
+        """Returns the history as a `UsageResult` with a series for each tier of each service."""
+        series = (_series(key, tier.first, tier.columns) for key, tiers in self._tiers.items() for tier in tiers)
+        return UsageResult(series=series).SerializeToString()
+
+    def load(self, data: bytes) -> None:
+        """Restores what `dump` returned.
+
+        Raises:
+            DecodeError, ValueError: the data is damaged. Nothing is restored.
+        """
+        saved = UsageResult.FromString(data).series
+        restored = {}
+        for pair in zip(saved[::2], saved[1::2], strict=True):
+            tiers = restored[pair[0].service_id] = new_tiers(_COLUMNS)
+            for tier, series in zip(tiers, pair, strict=True):
+                tier.first = series.first_step
+                tier.columns = request_columns(series)
+        self._tiers |= restored
+
+
+def _series(service_id: str, first_step: int, columns: Iterable[Sequence[float]]) -> UsageSeries:
+    requests, *others = columns
+    errors, *responses = (pack(column) if any(column) else b"" for column in others)
+    return UsageSeries(
+        service_id=service_id, first_step=first_step, requests=pack(requests), errors=errors, responses=responses
+    )
