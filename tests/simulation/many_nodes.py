@@ -21,6 +21,7 @@ import grpc.aio
 
 from free_ports import free_ports
 from orch_agent.daemon.bootstrap import create_trust
+from orch_agent.observability.request_history import RequestHistory
 from orch_agent.observability.usage_history import Reading, UsageHistory
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION, SCHEMA_VERSION
 from orch_proto import defaults
@@ -68,6 +69,8 @@ class SimulatedNode:
         )
         self.tasks: dict[str, objects.Task] = {}
         self.history = UsageHistory()
+        #: None answers as a node of 0.1.0 does.
+        self.requests: RequestHistory | None = RequestHistory()
         self.attached = asyncio.Event()
         self.usage_calls = 0
         self.next_step = 0
@@ -120,7 +123,9 @@ class SimulatedNode:
 
     def _answer(self, call: NodeCall) -> None:
         result = NodeCallResult(call_id=call.call_id)
-        if call.HasField("usage"):
+        if call.usage.detail == call.usage.DETAIL_REQUESTS and self.requests:
+            result.usage.CopyFrom(self.requests.answer(call.usage))
+        elif call.HasField("usage"):
             self.usage_calls += 1
             result.usage.CopyFrom(self.history.answer(call.usage, 0))  # the last readings never grow old
             result.usage.disk_size_bytes = 200 << 30

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
@@ -10,13 +11,23 @@ from typing import Final
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.rows import event_row
+from orch_gateway.web.usage import visible_id
 from orch_proto import defaults
-from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, EventLevel
+from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL, EVENT_LEVEL_FAILURE, EventLevel
 from orch_support.clock import now_unix_ms
 
 _EVENTS_PER_MESSAGE: Final = 100
 #: How far the leader's clock may be behind.
 _SKEW_MS: Final = 60_000
+#: The actions of a service that its charts mark, with the text of the mark.
+_RELEASES: Final = {
+    "created": "release",
+    "updated": "release",
+    "restarted": "restart",
+    "canary promoted": "promotion",
+    "rollback started": "rollback",
+}
+_RELEASES_KEPT: Final = 50
 
 
 async def _events(call: Call) -> AsyncGenerator[Json]:
@@ -47,4 +58,20 @@ async def _events(call: Call) -> AsyncGenerator[Json]:
                 yield {"events": [event_row(event)]}
 
 
-ROUTES: Final = (Route("events", _events),)
+async def _releases(call: Call) -> AsyncGenerator[Json]:
+    """Yields a service's releases and rollbacks of the last day, oldest first, whenever there is another."""
+    service_id = await visible_id(call, "service")
+    since_ms = now_unix_ms() - defaults.USAGE_COARSE_KEPT_MS
+    releases: deque[Json] = deque(maxlen=_RELEASES_KEPT)
+    yield {"releases": []}
+    events = call.client.cluster.events(since_unix_ms=since_ms, last=defaults.PAGE_EVENTS, id=service_id)
+    async with aclosing(events):
+        async for event in events:
+            is_bookkeeping = event.action == "updated" and event.level == EVENT_LEVEL_DETAIL
+            if event.action in _RELEASES and not is_bookkeeping:
+                version = int(event.attributes.get("version", "0"))
+                releases.append({"at": event.timestamp_unix_ms, "text": _RELEASES[event.action], "version": version})
+                yield {"releases": list(releases)}
+
+
+ROUTES: Final = (Route("events", _events), Route("releases", _releases))

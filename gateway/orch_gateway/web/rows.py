@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict
+from itertools import pairwise
 from typing import Any, Final
 
 from orch_docker.documents import Json
@@ -35,9 +37,10 @@ from orch_model.status.problems import Settled, concerns_all_stacks, find_proble
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
-from orch_proto.objects_pb2 import Node, ReleaseOutcome, Service, Stack, Task
+from orch_proto.objects_pb2 import Node, ReleaseOutcome, Service, Stack, StackVersion, Task
 
 _FAILED: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+_IMAGES_SHOWN: Final = 4
 _NODES_PER_ROUND: Final = 200
 _MOST_SLOWDOWN: Final = 5  # `SharedReads` forgets a result after a minute
 
@@ -193,13 +196,35 @@ def _node_row(node: Node) -> Json:
     }
 
 
+def _images(versions: Sequence[StackVersion]) -> dict[int, Json]:
+    """Returns the first few images by version: those that it introduced, then those that the fewest versions share."""
+    used = [{spec.task.container.image for spec in version.spec.services} for version in versions]
+    uses = Counter(image for images in used for image in images)
+    digests = Counter(image.partition("@")[0] for image in uses)
+
+    def name(image: str) -> str:
+        tagged, _, digest = image.partition("@")
+        has_moved = digest and digests[tagged] > 1  # as "latest" does
+        return f"{tagged}@{digest.partition(':')[2][:7]}" if has_moved else tagged
+
+    found = {}
+    for version, (images, earlier) in zip(versions, pairwise([*used, used[-1]]), strict=True):
+        ranked = sorted((image in earlier, uses[image], name(image)) for image in images)
+        shown = [{"name": text, "isNew": not is_old} for is_old, _, text in ranked[:_IMAGES_SHOWN]]
+        found[version.number] = {"images": shown, "moreImages": len(ranked) - len(shown)}
+    return found
+
+
 def _stack_row(stack: Stack) -> Json:
+    images = _images([stack.current, *stack.history])
     versions = [
         {
             "number": version.number,
             "author": version.author,
             "at": version.deployed_at_unix_ms,
             "message": version.message,
+            "restored": version.restored_version,
+            **images[version.number],
             "outcome": enum_word(ReleaseOutcome, version.outcome).replace("_", " "),
             "hasRun": version_has_run(version),
         }
@@ -261,6 +286,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
                 "host": each.route.host,
                 "isFailing": each.failure is not None,
                 "target": each.target,
+                "redirects": bool(each.route.redirect),
                 "issuer": each.issuer,
                 "expires": each.certificate.not_after_unix_ms,
                 "isReady": each.has_certificate,
@@ -297,6 +323,10 @@ def _task_state(task: Task, down: Container[str]) -> str:  # noqa: PLR0911 - one
     return "restarting" if task.restart_count or task.runs.restarts else "starting"
 
 
+def _fails_requests(task: Task, service: Service) -> bool:
+    return task.spec_version == service.spec_version and bool(promotion_refusal(service))
+
+
 def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json:
     status = task.status
     container = task.status.container
@@ -307,6 +337,7 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
         node=task.node_id,
         state=_task_state(task, down),
         old=service is not None and not is_standalone(task) and not belongs_to(task, service),
+        failsRequests=service is not None and _fails_requests(task, service),
         tag=image_tag(task.spec.container.image),
         created=task.meta.created_at_unix_ms,
         started=container.started_at_unix_ms,

@@ -1,18 +1,19 @@
-"""The requests and errors of routes, for the page."""
+"""The requests of routes, for the page: the current ones from the leader, and their history from the nodes."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.feed import Feed
 from orch_gateway.web.rows import image_tag
-from orch_gateway.web.usage import poll
+from orch_gateway.web.usage import CHART_STEPS, chart_span_ms, poll, visible_id, within_life
 from orch_model.services.canary import has_canary
 from orch_model.services.task_counts import is_on_node
 from orch_model.status.snapshot import Snapshot
+from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto.control_pb2 import RouteTraffic, Traffic
 
 
@@ -56,4 +57,52 @@ async def _traffic(call: Call) -> AsyncGenerator[Json | str]:
         yield answer
 
 
-ROUTES: Final = (Route("traffic", _traffic),)
+async def _read_board(feed: Feed, _id: str, _span_ms: int, _wait_ms: int) -> Json:
+    services: dict[str, dict[str, float]] = {}
+    for route in await feed.client.routes.traffic():
+        rates = services.setdefault(route.service_id, {"requests": 0, "errors": 0})
+        rates["requests"] += route.total.requests_per_second
+        rates["errors"] += route.total.errors_per_second
+    return {"services": services}
+
+
+async def _board(call: Call) -> AsyncGenerator[Json | str]:
+    """Follows the rates of all services."""
+    async for answer in poll(call.feed, _read_board):
+        yield answer
+
+
+async def _read_chart(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -> Json:
+    span_ms = within_life(span_ms, feed.snapshot().services.get(service_id))
+    found = await feed.client.routes.history(service_id, span_ms, steps=CHART_STEPS, wait_ms=wait_ms)
+    starts = range(found.since_unix_ms, found.until_unix_ms, found.step_ms)
+    lengths_s = [min(found.step_ms, found.until_unix_ms - start) / 1000 for start in starts]
+
+    def rates(counts: Sequence[float]) -> list[float]:
+        return [round(count / length_s, 4) for count, length_s in zip(counts, lengths_s, strict=True)]
+
+    def times(share: float) -> list[float | None]:
+        estimates = (found.response_ms(step, share) for step in range(len(starts)))
+        return [None if each is None else round(each, 1) for each in estimates]
+
+    return {
+        "since": found.since_unix_ms,
+        "step": found.step_ms,
+        "steps": len(starts),
+        "requests": rates(found.requests),
+        "errors": rates(found.failures),
+        "median": times(0.5),
+        "slow": times(0.95),
+        "longest": RESPONSE_BOUNDS_MS[-2],
+        "silent": sorted(found.errors),
+    }
+
+
+async def _chart(call: Call) -> AsyncGenerator[Json | str]:
+    """Follows the history of a service's requests."""
+    service_id = await visible_id(call, "service")
+    async for answer in poll(call.feed, _read_chart, service_id, chart_span_ms(call), asks_all=True):
+        yield answer
+
+
+ROUTES: Final = (Route("traffic", _traffic), Route("traffic.board", _board), Route("traffic.chart", _chart))

@@ -29,7 +29,7 @@ _FIRST_WAIT_MS: Final = 300
 _WAIT_MS: Final = 2000
 _LANES: Final = 10
 _LINES: Final = 200
-_STEPS: Final = 180
+CHART_STEPS: Final = 180
 _HOUR_MS: Final = 3_600_000
 #: The chart of a young object starts with two such periods, and grows by one at a time.
 _GROWTH_MS: Final = 300_000
@@ -38,8 +38,10 @@ _GROWTH_MS: Final = 300_000
 _Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
 
 
-async def poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 0) -> AsyncGenerator[Json | str]:
-    """Yields what a reader returns in each round."""
+async def poll(
+    feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 0, *, asks_all: bool = False
+) -> AsyncGenerator[Json | str]:
+    """Yields what a reader returns in each round. If it asks all nodes, the rounds of a large cluster are longer."""
 
     async def read(wait_ms: int) -> tuple[str, bool]:
         try:
@@ -50,7 +52,6 @@ async def poll(feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 
 
     wait_ms = _FIRST_WAIT_MS
     while True:
-        asks_all = reader in (_read_overview, _read_stack, _read_service)
         period_ms = _PERIOD_MS * (slowdown(feed.snapshot()) if asks_all else 1)
         round_number = (now_unix_ms() - _LAG_MS) // period_ms
         key = (reader, object_id, span_ms, wait_ms)
@@ -118,15 +119,15 @@ def _chart(usage: Usage, lines: list[Json]) -> Json:
     return {**period, "lines": lines, "silent": sorted(usage.errors)}
 
 
-def _within_life(span_ms: int, item: Node | Service | Stack | None) -> int:
+def within_life(span_ms: int, item: Node | Service | Stack | None) -> int:
     """Shortens a chart's period for a young object, whose curves would otherwise huddle at the right edge."""
     age_ms = now_unix_ms() - (item.meta.created_at_unix_ms if item else 0)
     return min(span_ms, max(age_ms // _GROWTH_MS + 1, 2) * _GROWTH_MS)
 
 
 async def _read_node(feed: Feed, node_id: str, span_ms: int, wait_ms: int) -> Json:
-    span_ms = _within_life(span_ms, feed.snapshot().nodes.get(node_id))
-    usage = await feed.client.nodes.usage(span_ms, steps=_STEPS, node=node_id, wait_ms=wait_ms)
+    span_ms = within_life(span_ms, feed.snapshot().nodes.get(node_id))
+    usage = await feed.client.nodes.usage(span_ms, steps=CHART_STEPS, node=node_id, wait_ms=wait_ms)
     lines = [
         _line(curve.about.first_step, curve.cpu_peak, curve.memory, disk=list(map(int, curve.disk)))
         for curve in usage.nodes.values()
@@ -135,8 +136,10 @@ async def _read_node(feed: Feed, node_id: str, span_ms: int, wait_ms: int) -> Js
 
 
 async def _read_stack(feed: Feed, stack_id: str, span_ms: int, wait_ms: int) -> Json:
-    span_ms = _within_life(span_ms, feed.snapshot().stacks.get(stack_id))
-    usage = await feed.client.nodes.usage(span_ms, steps=_STEPS // 2, by="service", stack_id=stack_id, wait_ms=wait_ms)
+    span_ms = within_life(span_ms, feed.snapshot().stacks.get(stack_id))
+    usage = await feed.client.nodes.usage(
+        span_ms, steps=CHART_STEPS // 2, by="service", stack_id=stack_id, wait_ms=wait_ms
+    )
     known = feed.snapshot().services
     lines = [
         _line(0, _sum(usage, curves, "cpu"), _sum(usage, curves, "memory"), service=key)
@@ -148,7 +151,7 @@ async def _read_stack(feed: Feed, stack_id: str, span_ms: int, wait_ms: int) -> 
 
 async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -> Json:
     """Returns a line for each task. A lane is a slot, or the node of a global task. Those with failures come first."""
-    span_ms = _within_life(span_ms, feed.snapshot().services.get(service_id))
+    span_ms = within_life(span_ms, feed.snapshot().services.get(service_id))
     failures: Counter[int | str] = Counter()
     for task in feed.snapshot().tasks_by_service.get(service_id, ()):
         failures[task.slot or task.node_id] += bool(task.status.reason)
@@ -156,7 +159,7 @@ async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int)
     lanes = sorted(failures, key=lambda lane: (-failures[lane], str(lane).zfill(12)))[:_LANES]
     slots = [lane for lane in lanes if isinstance(lane, int)] if len(failures) > _LANES else []
     usage = await feed.client.nodes.usage(
-        span_ms, steps=_STEPS, by="task", service_id=service_id, slots=slots, wait_ms=wait_ms
+        span_ms, steps=CHART_STEPS, by="task", service_id=service_id, slots=slots, wait_ms=wait_ms
     )
     curves = sorted(usage.curves, key=lambda curve: (curve.about.until_unix_ms, curve.about.since_unix_ms))
     if len(failures) <= _LANES:  # there is room for slots that no longer exist
@@ -183,7 +186,15 @@ def _task_line(curve: UsageCurve) -> Json:
     }
 
 
-async def _visible_id(call: Call, kind: str) -> str:
+def chart_span_ms(call: Call) -> int:
+    """Returns the period of the chart that a call asks for."""
+    if (hours := call.integer("hours")) not in (1, 6, 24):
+        raise InvalidArgument("invalid request", "a chart shows 1, 6 or 24 hours")
+    return hours * _HOUR_MS
+
+
+async def visible_id(call: Call, kind: str) -> str:
+    """Returns the call's ID of a node, a stack or a service. Raises `NotFound` unless the user sees that object."""
     snapshot = await call.feed.wait_loaded()
     known = {"node": snapshot.nodes, "stack": snapshot.stacks, "service": snapshot.services_and_containers}
     if (object_id := call.text("id")) not in known[kind]:
@@ -192,22 +203,23 @@ async def _visible_id(call: Call, kind: str) -> str:
 
 
 async def _overview(call: Call) -> AsyncGenerator[Json | str]:
-    async for answer in poll(call.feed, _read_overview, span_ms=_HOUR_MS // 2):
+    async for answer in poll(call.feed, _read_overview, span_ms=_HOUR_MS // 2, asks_all=True):
         yield answer
 
 
 async def _tasks(call: Call) -> AsyncGenerator[Json | str]:
-    async for answer in poll(call.feed, _read_tasks, await _visible_id(call, "service")):
+    async for answer in poll(call.feed, _read_tasks, await visible_id(call, "service")):
         yield answer
 
 
 async def _history(call: Call) -> AsyncGenerator[Json | str]:
     kind = call.text("kind")
-    hours = call.integer("hours")
     reader = {"node": _read_node, "service": _read_service, "stack": _read_stack}.get(kind)
-    if reader is None or hours not in (1, 6, 24):
-        raise InvalidArgument("invalid request", "a chart shows a node, a service or a stack for 1, 6 or 24 hours")
-    async for answer in poll(call.feed, reader, await _visible_id(call, kind), hours * _HOUR_MS):
+    if reader is None:
+        raise InvalidArgument("invalid request", "a chart shows a node, a service or a stack")
+    async for answer in poll(
+        call.feed, reader, await visible_id(call, kind), chart_span_ms(call), asks_all=kind != "node"
+    ):
         yield answer
 
 

@@ -25,6 +25,7 @@ from orch_support.clock import now_unix_ms
 from polling import until
 from simulation.many_nodes import STEP_MS, SimulatedCluster
 from simulation.wire_agent import web_stack
+from unit.agent.test_request_history import counts
 
 pytestmark = pytest.mark.slow
 READER = orch.Principal("eve", orch.UserRole.READ)
@@ -115,5 +116,33 @@ def test_a_slow_or_lying_node_affects_only_itself(tmp_path: Path) -> None:
             liar.history.record(at - 2 * STEP_MS, Reading(math.nan, 1), [])
             liar.history.record(at, Reading(1, 1), [])
             assert (await pages.client.nodes.usage()).errors == {"node-3": "the figures are not valid"}
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.promise
+def test_requests_add_up_over_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Percentiles weigh each response alike, whichever node had it. An old or lying node is named, and left out."""
+    monkeypatch.setattr(usage, "_FIRST_WAIT_MS", 5000)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as pages:
+            (service,) = pages.feed.snapshot().services
+            busy, quiet, old = pages.cluster.nodes
+            assert busy.requests
+            assert quiet.requests
+            at = now_unix_ms() - 3 * STEP_MS
+            busy.requests.record(at - STEP_MS, {service: counts(10, 0, math.inf)})
+            busy.requests.record(at, {service: counts(90, 0, 10), "other": counts(7, 7, 5)})
+            quiet.requests.record(at, {service: counts(10, 5, 1000)})
+            old.requests = None
+            chart = await pages.first("traffic.chart", id=service, hours=1)
+            steps = zip(*(chart[name] for name in ("requests", "errors", "median", "slow")), strict=True)
+            assert [step for step in steps if any(step)] == [(1, 0, 10_000, 10_000), (10, 0.5, 7.8, 750)]
+            assert chart["silent"] == ["node-3"]
+
+            quiet.requests.record(at, {service: counts(-99, 0, 5)})
+            day = await pages.client.routes.history(service, 86_400_000)
+            assert (sum(day.requests), day.errors["node-2"]) == (100, "the figures are not valid")
 
     asyncio.run(scenario())

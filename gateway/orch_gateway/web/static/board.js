@@ -3,16 +3,19 @@ import { EventList } from "./events.js";
 import { byName, bytes, link, percent, plural } from "./format.js";
 import { Choice, Command, Mark, Meter, ShowAll, memo } from "./parts.js";
 import { ProblemList, underCauses } from "./problems.js";
+import { RequestCells } from "./requests.js";
+import { RouteLink } from "./routes.js";
 import { PortLinks, replicaCount } from "./service.js";
 import { DeployLink } from "./stack.js";
 import {
   active, cluster, currentTasks, events, hasRole, isLive, isRunning, isUpdating, mostNotable, nodeName, nodes, problems,
   problemCount, serviceLevel, shortName, sorted,
 } from "./state.js";
-import { Sparkline, useUsage } from "./usage.js";
+import { Sparkline, useFigures, useUsage } from "./usage.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
 
 const SHOWN_PROBLEMS = 6;
+const SHOWN_ROUTES = 2;
 /** With more services than this, a stack in which nothing changes takes one row. */
 const FOLD_ABOVE = 60;
 /** The narrowest column, in pixels, that has room for a node's name and for marks side by side. */
@@ -29,6 +32,7 @@ const LEGEND = [
   ["starting", "starting"],
   ["pending", "pending"],
   ["restarting", "restarting"],
+  ["failing", "fails requests"],
   ["unreachable", "unreachable"],
 ];
 
@@ -78,10 +82,12 @@ function Attention() {
   </section>`;
 }
 
+const hasRoutes = () => [...active.value.values()].some((service) => service.routes.length);
+
 function sizeFor(room) {
   if (room < 600) return { size: "small", fixedWidth: 184 };
-  if (room < 1000) return { size: "medium", fixedWidth: 330 };
-  return { size: "", fixedWidth: 580 };
+  if (room < (hasRoutes() ? 1150 : 1000)) return { size: "medium", fixedWidth: 330 };
+  return { size: "", fixedWidth: hasRoutes() ? 820 : 580 };
 }
 
 /** Returns the columns of the table: a node's position by its ID, with one for tasks without a node if needed. */
@@ -95,7 +101,7 @@ function useLayout(room) {
     const { fixedWidth } = sizeFor(room);
     const width = Math.min(132, (room - fixedWidth) / (ids.length || 1));
     return { ids, columns: new Map(ids.map((id, index) => [id, index])), width, isNarrow: width < WIDE_COLUMN };
-  }, [room, ids.join()]);
+  }, [room, hasRoutes(), ids.join()]);
 }
 
 function Placement() {
@@ -110,10 +116,11 @@ function Placement() {
   const [filter, setFilter] = useState("all");
   const layout = useLayout(room);
   const usage = useUsage();
+  const traffic = useFigures("traffic.board", hasRoutes() ? {} : null).data?.services ?? {};
   const { size } = sizeFor(room);
   const style = { "--width": `${layout.width}px`, "--columns": layout.ids.length };
   const options = Object.keys(FILTERS).map((key) => [key, key]);
-  const look = `board ${size} ${layout.isNarrow ? "narrow" : ""}`;
+  const look = `board ${size} ${layout.isNarrow ? "narrow" : ""} ${hasRoutes() ? "routed" : ""}`;
   return html`<section class=${look} ref=${section} style=${style} aria-labelledby="placement">
     <div class="tools">
       <h2 id="placement">Services and nodes</h2>
@@ -122,7 +129,7 @@ function Placement() {
     </div>
     ${room > 0 && html`<ul>
       <${Headings} layout=${layout} usage=${usage.nodes} />
-      <${Rows} layout=${layout} filter=${filter} usage=${usage.services} />
+      <${Rows} layout=${layout} filter=${filter} usage=${usage.services} traffic=${traffic} />
     </ul>`}
     ${active.value.size === 0 && html`<${FirstStack} />`}
   </section>`;
@@ -156,7 +163,9 @@ const Headings = memo(({ layout, usage }) => {
     <span class="stack">stack</span><span class="name">service</span><span class="tag">version</span>
     <span class="count">tasks</span>
     <span class="cells">${ids.map(heading)}${isNarrow && zones.map(zoneStart)}</span>
-    <span class="cpu">CPU</span><span class="memory">memory</span><span class="ports">ports</span>
+    <span class="cpu">CPU</span><span class="memory">memory</span>
+    <span class="requests">requests</span><span class="failed">errors</span>
+    <span class="ports">${hasRoutes() ? "domains and ports" : "ports"}</span>
   </li>`;
 });
 
@@ -180,7 +189,7 @@ function NodeHeading({ node, used, isNarrow, style }) {
   </a>`;
 }
 
-function Rows({ layout, filter, usage }) {
+function Rows({ layout, filter, usage, traffic }) {
   const [unfolded, setUnfolded] = useState([]);
   const groups = Map.groupBy(sorted(active), (service) => service.stack);
   // Services without a stack come last.
@@ -192,16 +201,16 @@ function Rows({ layout, filter, usage }) {
     const isCrowded = filter === "all" && active.value.size > FOLD_ABOVE;
     if (isCrowded && isQuiet && !unfolded.includes(stack)) {
       return html`<${FoldedRow} key="/${stack}" stack=${stack} layout=${layout} onUnfold=${setUnfolded}
-        size=${group.length} ...${{ ...group }} />`;
+        size=${group.length} ...${ratesOf(group, traffic)} ...${{ ...group }} />`;
     }
     const row = (service, index) => html`<${Row} key=${service.id} service=${service} level=${levels.get(service)}
-      isFirst=${index === 0} layout=${layout} used=${usage[service.id]} />`;
+      isFirst=${index === 0} layout=${layout} used=${usage[service.id]} ...${ratesOf([service], traffic)} />`;
     return group.filter((service) => FILTERS[filter](levels.get(service))).map(row);
   });
   return rows.length || filter === "all" ? rows : html`<li class="row first dim"><p>No service matches.</p></li>`;
 }
 
-const Row = memo(({ service, level, isFirst, layout, used }) => {
+const Row = memo(({ service, level, isFirst, layout, used, requests, errors }) => {
   const current = currentTasks(service);
   const places = new Set(current.filter(isRunning).map((task) => nodeName(task.node)));
   const where = places.size > 8 ? plural(places.size, "node") : [...places].join(", ") || "no node";
@@ -214,9 +223,28 @@ const Row = memo(({ service, level, isFirst, layout, used }) => {
     <span class="cells" role="img" aria-label=${summary}>${marks(current, layout)}</span>
     <span class="cpu">${used?.cpu && html`<${Sparkline} values=${used.cpu} />`}</span>
     <${MemoryCell} used=${used?.memory} limit=${service.memoryLimit} />
-    <span class="ports"><${PortLinks} service=${service} /></span>
+    <${Entrances} routes=${service.routes} requests=${requests} errors=${errors}><${PortLinks} service=${service} /><//>
   </li>`;
 });
+
+/** The requests and errors per second of some services. Both are undefined if none has figures. */
+function ratesOf(services, traffic) {
+  const known = services.map(({ id }) => traffic[id]).filter(Boolean);
+  const sum = (key) => (known.length ? known.reduce((total, rates) => total + rates[key], 0) : undefined);
+  return { requests: sum("requests"), errors: sum("errors") };
+}
+
+/** Requests, errors, the first domains and the children. On a narrow board, they take a line of their own. */
+function Entrances({ routes, requests, errors, children }) {
+  const shown = routes.toSorted((a, b) => a.redirects - b.redirects).slice(0, SHOWN_ROUTES);
+  return html`<span class="entrances ${routes.length ? "" : "unrouted"}">
+    <${RequestCells} requests=${requests} errors=${errors} />
+    <span class="ports" title=${routes.map(({ name }) => name).join("\n")}>
+      ${shown.map((route) => html`<${RouteLink} route=${route} />`)}
+      ${routes.length > shown.length && html`<small class="dim">+${routes.length - shown.length}</small>`}${children}
+    </span>
+  </span>`;
+}
 
 function MemoryCell({ used, limit }) {
   if (!used) return html`<span class="memory"></span>`;
@@ -243,7 +271,8 @@ function Density({ tasks, layout: { columns, width, isNarrow } }) {
 }
 
 /** The services arrive as numbered properties, so that `memo` compares them one by one. */
-const FoldedRow = memo(({ stack, layout, onUnfold, size, ...group }) => {
+const FoldedRow = memo(({ stack, layout, onUnfold, size, requests, errors, ...group }) => {
+  const routes = Object.values(group).flatMap((service) => service.routes);
   const running = Object.values(group).flatMap((service) => service.tasks.filter(isRunning));
   const unfold = () => onUnfold((before) => [...before, stack]);
   return html`<li class="row first folded">
@@ -251,6 +280,8 @@ const FoldedRow = memo(({ stack, layout, onUnfold, size, ...group }) => {
     <button class="name" aria-expanded="false" onclick=${unfold}>${size} services</button>
     <span class="tag"></span><span class="count"><b>${running.length}</b></span>
     <span class="cells"><${Density} tasks=${running} layout=${layout} /></span>
+    <span class="cpu"></span><span class="memory"></span>
+    <${Entrances} routes=${routes} requests=${requests} errors=${errors} />
   </li>`;
 });
 

@@ -1,6 +1,6 @@
 // Small components that all views use.
 import { clock, duration, link, percent, plain, sentence } from "./format.js";
-import { nodeName, nodes, now } from "./state.js";
+import { nodeName, nodes, now, taskLook } from "./state.js";
 import { Component, html, useLayoutEffect, useRef } from "./vendor/preact.js";
 
 const LEVELS = { fail: "failing", wait: "needs attention", change: "changing", fine: "healthy", idle: "stopped" };
@@ -24,7 +24,7 @@ export function Dot({ look, label = LEVELS[look] ?? look }) {
 
 /** One task as a mark. The pointer on it shows the task's details. */
 export function Mark({ task, style }) {
-  return html`<i class="pip ${task.state} ${task.old ? "old" : ""}" data-task=${task.id} style=${style}></i>`;
+  return html`<i class="pip ${taskLook(task)} ${task.old ? "old" : ""}" data-task=${task.id} style=${style}></i>`;
 }
 
 /** A share from 0 to 1, with an optional tick at the share `tick`. */

@@ -7,6 +7,16 @@ import { html } from "./vendor/preact.js";
 
 const COLUMNS = ["route", "to", ["requests", "num"], ["errors", "num"], "certificate"];
 
+/** From this share of errors, a route or a version is not shown as healthy, even before that is a problem. */
+const NOTABLE_ERRORS = 0.05;
+const hasErrors = (counts) => counts?.errorsRate > NOTABLE_ERRORS * counts?.requestsRate;
+
+/** A route's address. A wildcard is not a link. */
+export function RouteLink({ route: { name } }) {
+  if (name.startsWith("*")) return html`<span>${name}</span>`;
+  return html`<a href="https://${name}" target="_blank" rel="noreferrer">${name}</a>`;
+}
+
 /** The section for one service or for those of a stack, if they have routes. `id` is that of either. */
 export function Routes({ services, id }) {
   const routed = services.filter((service) => service.routes.length);
@@ -31,18 +41,19 @@ function RouteRows({ route, service, isOwnView, traffic }) {
   const left = route.expires - now.value;
   let expiry = "";
   if (route.expires) expiry = left > 0 ? `, expires in ${duration(left)}` : ", expired";
-  const address = html`<a href="https://${route.name}" target="_blank" rel="noreferrer">${route.name}</a>`;
   const owner = !isOwnView && html`<a href=${link("services", service.name)}>${shortName(service)}</a>, `;
   const whyNoTasks = service.startCommand ? " (stopped)" : " (idle)";
   const versions = traffic?.versions.length > 1 ? traffic.versions : [];
   return html`<tr class=${level}>
-      <th scope="row"><${Dot} look=${level} />${route.name.startsWith("*") ? route.name : address}</th>
+      <th scope="row"><${Dot} look=${[traffic, ...versions].some(hasErrors) ? "fail" : level} />
+        <${RouteLink} route=${route} /></th>
       <td>${owner}${route.target}${service.dormantReplicas > 0 && traffic && whyNoTasks}</td>
       <${Requests} counts=${traffic} />
       <td class="note">${route.issuer}${expiry}</td>
     </tr>
     ${versions.map((version) => html`<tr key=${version.number} class="further">
-      <td></td><th scope="row">${version.name}</th><${Requests} counts=${version} /><td></td>
+      <td></td><th scope="row"><${Dot} look=${hasErrors(version) ? "fail" : "fine"} />${version.name}</th>
+      <${Requests} counts=${version} /><td></td>
     </tr>`)}`;
 }
 

@@ -5,10 +5,12 @@ import { Explanation } from "./explain.js";
 import { bytes, cores, duration, link, plural, sentence } from "./format.js";
 import { Age, At, Dot, Empty, Facts, Heading, Meter, Missing, NodeLink, ShowAll, Table } from "./parts.js";
 import { ProblemCards } from "./problems.js";
+import { useReleases } from "./releases.js";
+import { RequestChart } from "./requests.js";
 import { Routes } from "./routes.js";
 import {
   currentTasks, hasEnded, isRunning, isUpdating, mostNotable, named, nodes, now, problemsOf, serviceLevel, services,
-  shortName, sorted, taskName,
+  shortName, sorted, taskLook, taskName,
 } from "./state.js";
 import { UsageChart, useTaskUsage } from "./usage.js";
 import { html, useState } from "./vendor/preact.js";
@@ -69,8 +71,7 @@ export function Service({ name }) {
     ${service.mode !== "container" && html`<${Explanation} kind="service" id=${service.id} />`}
     <${Facts} facts=${factsOf(service)} />
     <${Routes} services=${[service]} id=${service.id} />
-    <${CurrentTasks} service=${service} />
-    <${UsageChart} kind="service" id=${service.id} />
+    <${Figures} service=${service} />
     <${EndedTasks} service=${service} />
     <${RecentEvents} service=${service.name} />`;
 }
@@ -88,6 +89,14 @@ function Actions({ service }) {
     ["scale", "Scale", service.mode === "replicated" && !service.partner],
   ];
   return !service.removing && html`<${ActionButtons} name=${service.name} offers=${offers} primary="scale" />`;
+}
+
+function Figures({ service }) {
+  const marks = useReleases(service);
+  const isRouted = service.routes.some((route) => !route.redirects);
+  return html`${isRouted && html`<${RequestChart} id=${service.id} marks=${marks} />`}
+    <${CurrentTasks} service=${service} />
+    <${UsageChart} kind="service" id=${service.id} marks=${marks} />`;
 }
 
 function factsOf(service) {
@@ -111,6 +120,7 @@ const briefReason = (task) => task.reason?.split("; ")[0];
 
 /** Why a task is not simply running. For a replacement, that is the failure of the task before it. */
 export function taskNote(task) {
+  if (taskLook(task) === "failing") return task.reason ?? "its version fails requests";
   if (task.state !== "restarting") return task.reason;
   const isSameSlot = (other) => (task.slot ? other.slot === task.slot : other.node === task.node);
   const failures = services.value.get(task.service)?.tasks.filter((other) => hasEnded(other) && isSameSlot(other));
@@ -146,8 +156,8 @@ function CurrentTasks({ service }) {
 function TaskRow({ task, used, limit }) {
   const hasFigures = isRunning(task) && used;
   const meter = hasFigures && limit > 0 && html`<${Meter} share=${used.memory / limit} label="memory" />`;
-  return html`<tr class=${task.state}>
-    <th scope="row"><${Dot} look=${task.state} label="" />${taskName(task)}</th>
+  return html`<tr class=${taskLook(task)}>
+    <th scope="row"><${Dot} look=${taskLook(task)} label="" />${taskName(task)}</th>
     <td><${NodeLink} id=${task.node} /></td>
     <td><${TaskState} task=${task} /></td>
     <td class="tag">${task.tag}</td>

@@ -5,6 +5,7 @@ import { RecentEvents } from "./events.js";
 import { link } from "./format.js";
 import { Age, Dot, Empty, Heading, Mark, Missing, Table } from "./parts.js";
 import { ProblemCards, RollBackStack } from "./problems.js";
+import { versionMark } from "./releases.js";
 import { Routes } from "./routes.js";
 import { replicaCount, serviceNote } from "./service.js";
 import {
@@ -98,7 +99,7 @@ function Overview({ stack }) {
       <${StackChanges} name=${stack.name} version=${stack.versions[0].number} />
       <${RecentEvents} stack=${stack.name} />
     </div>
-    <${UsageChart} kind="stack" id=${stack.id} />`;
+    <${UsageChart} kind="stack" id=${stack.id} marks=${stack.versions.map(versionMark)} />`;
 }
 
 function ServiceTable({ services }) {
@@ -130,14 +131,18 @@ function ServiceRow({ service }) {
 function History({ stack }) {
   const rollBack = ({ number }) => html`<${ActionButton} action="rollback-stack" name=${stack.name}
     version=${number} label="Roll back to ${number}" />`;
+  const image = ({ name, isNew }) => html`<div>${isNew ? html`<strong>${name}</strong>` : name}</div>`;
   const row = (version, index) => html`<tr key=${version.number}>
     <th scope="row">${version.number}</th>
     <td><${Age} at=${version.at} /> ago</td>
     <td>${version.author}</td>
     <td class=${BAD_OUTCOMES.includes(version.outcome) ? "bad" : null}>${outcomeOf(version)}</td>
+    <td class="tag images">
+      ${version.images.map(image)}${version.moreImages > 0 && html`<div>and ${version.moreImages} more</div>`}
+    </td>
     <td class="note">${version.message}</td>
     <td class="end">${index === 0 ? html`<span class="dim">current</span>` : rollBack(version)}</td>
   </tr>`;
-  const columns = ["version", "deployed", "by", "outcome", "message", ["action", "sr"]];
-  return html`<${Table} label="Versions" columns=${columns}>${stack.versions.map(row)}<//>`;
+  const columns = ["version", "deployed", "by", "outcome", "images", "message", ["action", "sr"]];
+  return html`<${Table} label="Versions" class="versions" columns=${columns}>${stack.versions.map(row)}<//>`;
 }

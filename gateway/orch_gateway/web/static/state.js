@@ -98,6 +98,9 @@ const bySlot = (a, b) => (a.slot ?? 0) - (b.slot ?? 0) || a.created - b.created;
 
 export const isRunning = (task) => task.state === "running";
 
+/** A task's state, or "failing" if it runs but its version fails requests. */
+export const taskLook = (task) => (task.failsRequests && isRunning(task) ? "failing" : task.state);
+
 /** At most `count` tasks. If some must be left out, they are running ones, which are the least interesting. */
 export const mostNotable = (all, count) =>
   all.length > count ? all.toSorted((a, b) => isRunning(a) - isRunning(b)).slice(0, count) : all;
@@ -127,6 +130,7 @@ export function serviceLevel(service) {
   const [worst] = problemsOf("service", service.name);
   if (worst) return problemLevel(worst);
   if (service.isStopped || service.startCommand) return "idle";
+  if (service.update === "canary") return "change";
   const isChanging = service.tasks.some((task) => ["pending", "starting", "restarting"].includes(task.state));
   return isChanging || isUpdating(service) || service.removing || service.waitsFor ? "change" : "fine";
 }

@@ -9,6 +9,17 @@ const PLOT = 84;
 const GAP = 26;
 const AXIS = 18;
 const CHARACTER = 6;
+/** Room for the number of a replica, which charts without lanes also leave, so that their axes line up. */
+const MARGIN = 2 * CHARACTER + 14;
+const BARS = {
+  running: "task runs",
+  failing: "fails requests",
+  starting: "starting",
+  restarting: "restarting",
+  unreachable: "unreachable",
+  finished: "ended",
+  failed: "failed",
+};
 const TICK_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360];
 const ARROWS = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1 };
 const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
@@ -16,9 +27,11 @@ const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infin
 /**
  * The pointer or the arrow keys select a step, whose values are shown and announced.
  * @param period `{since, step, steps}` in milliseconds.
- * @param plots `{label, format, base, limit, limitName, lines: [{name, first, values}]}`. A value may be null.
+ * @param plots `{label, format, base, least, limit, limitName, isComparison, lines}`. The axis reaches at least
+ *   `least`. A comparison always states all its values. A line is `{name, look, isArea, first, values}`, and a value may
+ *   be null.
  * @param lanes `{name, bars: [{id, started, ended, state, text, reason, title}]}`.
- * @param marks `{at, text}`, newest first.
+ * @param marks `{at, text, isRollback}`, newest first.
  */
 export function Timeline({ period, plots, lanes, marks }) {
   const box = useRef();
@@ -31,7 +44,7 @@ export function Timeline({ period, plots, lanes, marks }) {
     return () => observer.disconnect();
   }, []);
   const { since, step, steps } = period;
-  const left = Math.max(0, ...lanes.map((lane) => Math.min(lane.name.length, 12) * CHARACTER + 14));
+  const left = Math.max(MARGIN, ...lanes.map((lane) => Math.min(lane.name.length, 12) * CHARACTER + 14));
   const x = (time) => left + Math.max(0, Math.min(1, (time - since) / (step * steps))) * (width - 1 - left);
   const axis = useMemo(() => ({ since, step, left, right: width - 1, x }), [period, left, width]);
   const top = marks.length ? 16 : 2;
@@ -52,8 +65,10 @@ export function Timeline({ period, plots, lanes, marks }) {
   const failures = lanes.flatMap(({ name, bars }) =>
     bars.filter((bar) => bar.state === "failed" && bar.ended > since).map((bar) => ({ ...bar, name })),
   );
+  const shownMarks = marks.filter(({ at }) => at > since);
   const spoken = [
     clock(time),
+    ...marks.filter(({ at }) => at >= time && at < time + step).map(({ text }) => text),
     ...plots.map((plot) => `${plot.label}: ${readout(plot, index, true) || "no reading"}`),
     ...failures
       .filter(({ ended }) => ended >= time && ended < time + step)
@@ -68,12 +83,32 @@ export function Timeline({ period, plots, lanes, marks }) {
       <svg width=${width} height=${bottom + AXIS} aria-hidden="true">
         <${Ticks} axis=${axis} span=${step * steps} top=${top} bottom=${bottom} />
         ${lanes.map((lane, row) => html`<${Lane} key=${lane.name} lane=${lane} axis=${axis} y=${top + row * LANE} />`)}
-        <${Marks} marks=${marks.filter(({ at }) => at > since)} axis=${axis} bottom=${bottom} />
+        <${Marks} marks=${shownMarks} axis=${axis} bottom=${bottom} />
         ${plots.map((plot, row) => html`<${Plot} plot=${plot} axis=${axis} y=${plotTop(row)} index=${index} />`)}
         ${selected !== null && html`<${Cursor} time=${time} axis=${axis} top=${top} bottom=${bottom} />`}
       </svg>
-    </div>`;
+    </div>
+    <${Legend} plots=${plots} lanes=${lanes} marks=${shownMarks} since=${since} />`;
 }
+
+/** Explains what the chart has drawn, with samples in the chart's own styles. */
+function Legend({ plots, lanes, marks, since }) {
+  const samples = new Map();
+  const lines = plots.flatMap((plot) => plot.lines).sort((a, b) => !a.look - !b.look);
+  for (const { name, look, isArea } of lines) {
+    samples.set(look ? name : "others", html`<path d=${isArea ? "M1 2h16v8H1z" : "M1 6h16"} class="curve ${look}" />`);
+  }
+  const bars = lanes.flatMap((lane) => lane.bars).filter(({ ended }) => !ended || ended > since);
+  const bar = ([state, text]) => [text, html`<g class="life ${state}"><rect y="1" width="18" height="10" rx="2" /></g>
+    ${state === "failed" && html`<path d="M10 2.5l7 7m0-7l-7 7" class="cross" />`}`];
+  const states = Object.entries(BARS).filter(([state]) => bars.some((each) => each.state === state));
+  const mark = (kind) => [kind, html`<path d="M12 0v12" class=${kind} />`];
+  const entries = [...samples, ...states.map(bar), ...[...new Set(marks.map(markKind))].sort().map(mark)];
+  const entry = ([text, sample]) => html`<li><svg width="18" height="12" aria-hidden="true">${sample}</svg>${text}</li>`;
+  return html`<ul class="timeline key" aria-label="Legend">${entries.map(entry)}</ul>`;
+}
+
+const markKind = (mark) => (mark.isRollback ? "rollback" : "release");
 
 function Ticks({ axis: { since, left, right, x }, span, top, bottom }) {
   const fits = (minutes) => span / (minutes * 60e3) <= Math.max(4, right / 90);
@@ -95,15 +130,16 @@ function Cursor({ time, axis: { step, right, x }, top, bottom }) {
     <text x=${middle} y=${bottom + 14} text-anchor="middle" class="value">${clock(time, step % 60e3 > 0)}</text>`;
 }
 
-/** A mark has no text where that of a newer one would overlap it. */
+/** A mark's text gives way to that of a newer one, and is left out if it would no longer stand above its line. */
 function Marks({ marks, axis: { right, x }, bottom }) {
-  let taken = Infinity;
-  return marks.map(({ at, text }) => {
+  let taken = right;
+  return marks.map((mark) => {
+    const { at, text } = mark;
     const half = (text.length * CHARACTER) / 2;
-    const middle = Math.max(half, Math.min(right - half, x(at)));
-    const fits = middle + half < taken;
-    if (fits) taken = middle - half;
-    return html`<path d="M${x(at)} 12V${bottom}" class="deploy" />
+    const middle = Math.max(half, Math.min(taken - half, x(at)));
+    const fits = middle + half <= taken && x(at) <= taken + CHARACTER;
+    if (fits) taken = middle - half - CHARACTER;
+    return html`<path d="M${x(at)} 12V${bottom}" class=${markKind(mark)} />
       ${fits && html`<text x=${middle} y="9" text-anchor="middle">${text}</text>`}`;
   });
 }
@@ -126,28 +162,25 @@ function Lane({ lane, axis: { since, left, right, x }, y }) {
 
 const highest = (plot) => plot.lines.reduce((most, line) => Math.max(most, ...line.values), 0);
 
-/** The lines that have a value in a step, the highest first. */
-function readings(plot, index) {
-  const found = plot.lines.map((line) => ({ name: line.name, value: line.values[index - line.first] ?? null }));
-  return found.filter(({ value }) => value !== null).sort((a, b) => b.value - a.value);
-}
-
 function readout(plot, index, hasRoom) {
-  const found = readings(plot, index);
-  const text = ({ name, value }) => `${name && `${name}: `}${plot.format(value)}`;
-  if (found.length <= (hasRoom ? 4 : 1)) return found.map(text).sort().join(" · ");
-  return `highest: ${plot.format(found[0].value)} (${found[0].name.replace(/^\d+$/, "replica $&")})`;
+  const all = plot.lines.map((line) => ({ name: line.name, value: line.values[index - line.first] ?? null }));
+  const found = all.filter(({ value }) => value !== null);
+  const text = ({ name, value }) => `${name}: ${plot.format(value)}`;
+  if (plot.isComparison || found.length <= (hasRoom ? 4 : 1)) return found.map(text).join(" · ");
+  const [most] = found.sort((a, b) => b.value - a.value);
+  return `highest: ${plot.format(most.value)} (${most.name})`;
 }
 
 function Plot({ plot, axis, y, index }) {
   const { since, step, left, right, x } = axis;
   // A limit far above the curves would flatten them.
   const limit = plot.limit < 8 * highest(plot) ? plot.limit : 0;
-  const most = Math.max(limit, highest(plot), plot.base === 2 ? 2 ** 20 : 0.02) * 1.06;
+  const most = Math.max(limit, highest(plot), plot.least ?? 0.02) * 1.06;
   const height = (value) => (y + PLOT - (value / most) * PLOT).toFixed(1);
-  function path({ first, values, started = 0, ended = Infinity }) {
+  function path({ first, values, isArea, started = 0, ended = Infinity }) {
     const time = (count) => Math.max(started, Math.min(ended, since + (first + count + 0.5) * step));
     const point = (value, count) => `${x(time(count)).toFixed(1)} ${height(value)}`;
+    if (isArea) return `M${point(0, 0)}L${values.map(point).join(" ")} ${point(0, values.length - 1)}z`;
     const draw = (at, isFirst) => (isFirst ? `M${at}h.1` : `L${at}`);
     return values.map((value, n) => (value === null ? "" : draw(point(value, n), values[n - 1] == null))).join("");
   }
@@ -155,14 +188,12 @@ function Plot({ plot, axis, y, index }) {
   // Without a limit, the grid line is at a round value.
   const unit = plot.base ** Math.floor(Math.log(most * 0.8) / Math.log(plot.base));
   const level = limit || unit * [5, 2, 1].find((factor) => factor * unit <= most * 0.8 || factor === 1);
-  const leader = readings(plot, index)[0]?.name ?? plot.lines.at(-1)?.name;
   const isLimit = limit && plot.limitName === "limit";
   const limitText = `${plot.limitName} ${plot.format(plot.limit || 0)}`;
   return html`<g class="plot">
     <path d="M${left} ${y + PLOT}H${right}" class="grid" />
     <path d="M${left} ${height(level)}H${right}" class=${isLimit ? "limit" : "grid"} />
-    <path d=${paths.filter((_, row) => plot.lines[row].name !== leader).join("")} class="curve" />
-    <path d=${paths.filter((_, row) => plot.lines[row].name === leader).join("")} class="curve most" />
+    ${paths.map((d, row) => html`<path d=${d} class="curve ${plot.lines[row].look}" />`)}
     <text x=${left + 4} y=${height(level)} dy="12" class=${isLimit ? "warning" : null}>
       ${limit ? limitText : plot.format(level)}
     </text>

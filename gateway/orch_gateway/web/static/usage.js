@@ -1,8 +1,8 @@
 // What nodes, services and tasks use. The gateway asks the nodes only while a page is visible.
-import { bytes, clock, cores, plural } from "./format.js";
+import { byName, bytes, clock, cores, plural } from "./format.js";
 import { Choice, Empty, Failure, Loading } from "./parts.js";
 import { CallError, useStream } from "./socket.js";
-import { cluster, hasEnded, nodeName, nodes, services, shortName, sorted, stacks } from "./state.js";
+import { cluster, hasEnded, nodeName, nodes, services, shortName, sorted, taskLook } from "./state.js";
 import { Timeline } from "./timeline.js";
 import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
 
@@ -10,6 +10,8 @@ import { html, signal, useEffect, useMemo, useState } from "./vendor/preact.js";
 const expiryMs = () => 25_000 * (cluster.peek()?.slowdown ?? 1);
 const NOTHING = { nodes: {}, services: {}, tasks: {} };
 const PERIODS = [1, 6, 24].map((hours) => [hours, `${hours} h`]);
+/** How many colours app.css has for lines. */
+const COLOURS = 7;
 const TITLES = { service: "Tasks and their usage", stack: "Usage of its services", node: "Usage" };
 
 const isVisible = signal(!document.hidden);
@@ -46,21 +48,29 @@ export function Sparkline({ values }) {
   </svg>`;
 }
 
-/** The section with the history of a service, a stack or a node. */
-export function UsageChart({ kind, id }) {
-  const [hours, setHours] = useState(1);
-  const { data, error } = useFigures("usage.chart", { kind, id, hours });
-  let content = html`<${Loading} what="the usage" />`;
+/** The hours that all charts show, so that those of one view have the same axis. */
+const hours = signal(1);
+
+/** A section that follows a call for the chosen period, and passes its answer to `draw`. */
+export function ChartSection({ title, call, args, draw }) {
+  const { data, error } = useFigures(call, { ...args, hours: hours.value });
+  let content = html`<${Loading} what="the chart" />`;
   if (error) content = html`<${Failure} error=${error} />`;
-  else if (data) content = html`<${Chart} kind=${kind} id=${id} data=${data} />`;
-  return html`<section class="usage" aria-label=${TITLES[kind]}>
+  else if (data) content = draw(data);
+  return html`<section class="usage" aria-label=${title}>
     <div class="tools">
-      <h2>${TITLES[kind]}</h2>
-      <${Choice} label="Period" options=${PERIODS} value=${hours} onChange=${setHours} />
-      ${data && html`<span class="dim">${omissions(kind, data)}</span>`}
+      <h2>${title}</h2>
+      <${Choice} label="Period" options=${PERIODS} value=${hours.value} onChange=${(value) => (hours.value = value)} />
+      ${data && html`<span class="dim">${omissions(args.kind, data)}</span>`}
     </div>
     ${content}
   </section>`;
+}
+
+/** The section with the history of a service, a stack or a node. */
+export function UsageChart({ kind, id, marks = [] }) {
+  const draw = (data) => html`<${Chart} kind=${kind} id=${id} data=${data} marks=${marks} />`;
+  return html`<${ChartSection} title=${TITLES[kind]} call="usage.chart" args=${{ kind, id }} draw=${draw} />`;
 }
 
 function omissions(kind, { hidden, silent }) {
@@ -74,9 +84,8 @@ function omissions(kind, { hidden, silent }) {
     .join(" · ");
 }
 
-function Chart({ kind, id, data }) {
+function Chart({ kind, id, data, marks }) {
   const service = kind === "service" ? services.value.get(id) : undefined;
-  const stack = kind === "stack" ? stacks.value.get(id) : sorted(stacks).find(({ name }) => name === service?.stack);
   const limits = service
     ? [service.cpuLimit, service.memoryLimit]
     : [nodes.value.get(id)?.cpus, nodes.value.get(id)?.memory];
@@ -86,23 +95,32 @@ function Chart({ kind, id, data }) {
     const text = data.silent.length ? "No figures have arrived." : "No usage was recorded in this period.";
     return html`<${Empty}>${text} Nodes take a reading every 10 seconds.<//>`;
   }
-  const marks = (stack?.versions ?? []).map(({ at, number }) => ({ at, text: `version ${number}` }));
   return html`<${Timeline} period=${data} plots=${plots} lanes=${lanes} marks=${marks} />`;
 }
 
 const laneName = (lane) => (typeof lane === "number" ? `${lane}` : nodeName(lane));
 
+/** Orders lines by name, and gives each name a colour. If there are too many, the busiest get one. */
+function withColours(lines) {
+  const busiest = lines.toSorted((a, b) => Math.max(0, ...b.cpu) - Math.max(0, ...a.cpu));
+  const chosen = [...new Set(busiest.map(({ name }) => name))].slice(0, COLOURS).sort();
+  const look = ({ name }) => (chosen.includes(name) ? `c${chosen.indexOf(name)}` : "");
+  return lines.map((line) => ({ ...line, look: look(line) })).sort(byName);
+}
+
 function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
   function nameOf(line) {
     if (line.service) return shortName(services.value.get(line.service) ?? { name: "removed" });
-    return line.task ? laneName(line.slot || line.node) : "";
+    if (line.slot) return `replica ${line.slot}`;
+    return line.task ? nodeName(line.node) : "in use";
   }
+  const all = withColours(data.lines.map((line) => ({ ...line, name: nameOf(line) })));
   function plot(column, label, format, limit) {
     // Whatever runs uses some memory, so a step without any has no reading.
     const values = (line) => line[column].map((value, index) => (line.memory[index] ? value : null));
-    const lines = data.lines.map((line) => ({ ...line, name: nameOf(line), values: values(line) }));
+    const lines = all.map((line) => ({ ...line, values: values(line) }));
     const limitName = kind === "node" ? "total" : "limit";
-    return { label, format, lines, limit, limitName, base: column === "cpu" ? 10 : 2 };
+    return { label, format, lines, limit, limitName, ...(column === "cpu" ? { base: 10 } : { base: 2, least: 2 ** 20 }) };
   }
   return [
     plot("cpu", kind === "stack" ? "CPU" : "Peak CPU", (value) => `${cores(value)} cores`, cpuLimit),
@@ -124,7 +142,8 @@ function lanesOf(service, data) {
     const later = task.title ? lane.map(({ started }) => started).filter((at) => at > task.started) : [];
     const lostAt = task.state === "unreachable" && nodes.value.get(task.node)?.since;
     const ended = hasEnded(task) ? Math.min(task.ended, ...later) : lostAt;
-    return { ...task, ended, text: `${task.tag ?? ""} on ${nodeName(task.node)}`.trim() };
+    const state = taskLook(task);
+    return { ...task, state, ended, text: `${task.tag ?? ""} on ${nodeName(task.node)}`.trim() };
   }
   const lanes = [...new Set([...data.lanes, ...(data.hidden ? [] : byLane.keys())])].slice(0, 10);
   return lanes

@@ -1,0 +1,44 @@
+// The requests of a service: its rates on the board, and its chart.
+import { percent } from "./format.js";
+import { Empty } from "./parts.js";
+import { Timeline } from "./timeline.js";
+import { ChartSection } from "./usage.js";
+import { html, useMemo } from "./vendor/preact.js";
+
+/** Two significant digits, or all that come before the point. */
+const rounded = (value) => (value < 100 ? Number(value.toPrecision(2)) : Math.round(value).toLocaleString("en"));
+const rate = (perSecond) => `${rounded(perSecond)}/s`;
+
+/** The two cells of a service on the board. They are empty without figures. */
+export function RequestCells({ requests, errors }) {
+  if (requests === undefined) return html`<span class="requests"></span><span class="failed"></span>`;
+  const share = errors && Math.min(1, errors / requests);
+  return html`<span class="requests ${requests ? "" : "dim"}"><span class="unit">requests </span>${rate(requests)}</span>
+    <span class="failed ${errors ? "bad" : "dim"}">
+      <span class="unit">errors </span>${share > 0 && share < 0.01 ? "< 1 %" : percent(share)}
+    </span>`;
+}
+
+/** The section with the requests, errors and response time of a service. */
+export function RequestChart({ id, marks }) {
+  const draw = (data) => html`<${Chart} data=${data} marks=${marks} />`;
+  return html`<${ChartSection} title="Requests" call="traffic.chart" args=${{ id }} draw=${draw} />`;
+}
+
+function Chart({ data, marks }) {
+  const plots = useMemo(() => plotsOf(data), [data]);
+  if (!data.requests.some(Boolean)) return html`<${Empty}>No requests were recorded in this period.<//>`;
+  return html`<${Timeline} period=${data} plots=${plots} lanes=${[]} marks=${marks} />`;
+}
+
+function plotsOf({ requests, errors, median, slow, longest }) {
+  const line = (name, look, values) => ({ name, look, first: 0, values });
+  const time = (ms) => (ms < 1000 ? `${rounded(ms)} ms` : `${ms < longest ? "" : "over "}${rounded(ms / 1000)} s`);
+  // A red line along the axis would look like trouble.
+  const failures = { ...line("errors", "errors", errors), isArea: true };
+  const times = [line("median", "c2", median), line("95th percentile", "c3 dashed", slow)];
+  return [
+    { label: "Rate", format: rate, base: 10, lines: [line("requests", "c0", requests), failures] },
+    { label: "Response time", format: time, base: 10, least: 10, lines: times },
+  ].map((plot) => ({ ...plot, isComparison: true }));
+}
