@@ -64,7 +64,9 @@ async def _releases(call: Call) -> AsyncGenerator[Json]:
     since_ms = now_unix_ms() - defaults.USAGE_COARSE_KEPT_MS
     releases: deque[Json] = deque(maxlen=_RELEASES_KEPT)
     yield {"releases": []}
-    events = call.client.cluster.events(since_unix_ms=since_ms, last=defaults.PAGE_EVENTS, id=service_id)
+    # The name has an index, and the ID leaves out the tasks.
+    name = call.feed.snapshot().services_and_containers[service_id].spec.annotations.name
+    events = call.client.cluster.events(since_unix_ms=since_ms, last=defaults.PAGE_EVENTS, service=name, id=service_id)
     async with aclosing(events):
         async for event in events:
             is_bookkeeping = event.action == "updated" and event.level == EVENT_LEVEL_DETAIL

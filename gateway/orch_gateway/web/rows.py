@@ -28,7 +28,7 @@ from orch_model.services.modes import (
     start_command,
 )
 from orch_model.services.pods import partner_of
-from orch_model.services.releases import version_has_run
+from orch_model.services.releases import fails_requests, version_has_run
 from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
@@ -324,7 +324,7 @@ def _task_state(task: Task, down: Container[str]) -> str:  # noqa: PLR0911 - one
 
 
 def _fails_requests(task: Task, service: Service) -> bool:
-    return task.spec_version == service.spec_version and bool(promotion_refusal(service))
+    return task.spec_version == service.spec_version and fails_requests(service)
 
 
 def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json:

@@ -13,7 +13,9 @@ const rate = (perSecond) => `${rounded(perSecond)}/s`;
 export function RequestCells({ requests, errors }) {
   if (requests === undefined) return html`<span class="requests"></span><span class="failed"></span>`;
   const share = errors && Math.min(1, errors / requests);
-  return html`<span class="requests ${requests ? "" : "dim"}"><span class="unit">requests </span>${rate(requests)}</span>
+  return html`<span class="requests ${requests ? "" : "dim"}">
+      <span class="unit">requests </span>${rate(requests)}
+    </span>
     <span class="failed ${errors ? "bad" : "dim"}">
       <span class="unit">errors </span>${share > 0 && share < 0.01 ? "< 1 %" : percent(share)}
     </span>`;

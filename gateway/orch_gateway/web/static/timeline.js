@@ -28,8 +28,8 @@ const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infin
  * The pointer or the arrow keys select a step, whose values are shown and announced.
  * @param period `{since, step, steps}` in milliseconds.
  * @param plots `{label, format, base, least, limit, limitName, isComparison, lines}`. The axis reaches at least
- *   `least`. A comparison always states all its values. A line is `{name, look, isArea, first, values}`, and a value may
- *   be null.
+ *   `least`. A comparison always states all its values. A line is `{name, look, isArea, first, values}`, and a
+ *   value may be null.
  * @param lanes `{name, bars: [{id, started, ended, state, text, reason, title}]}`.
  * @param marks `{at, text, isRollback}`, newest first.
  */
@@ -104,7 +104,8 @@ function Legend({ plots, lanes, marks, since }) {
   const states = Object.entries(BARS).filter(([state]) => bars.some((each) => each.state === state));
   const mark = (kind) => [kind, html`<path d="M12 0v12" class=${kind} />`];
   const entries = [...samples, ...states.map(bar), ...[...new Set(marks.map(markKind))].sort().map(mark)];
-  const entry = ([text, sample]) => html`<li><svg width="18" height="12" aria-hidden="true">${sample}</svg>${text}</li>`;
+  const entry = ([text, sample]) =>
+    html`<li><svg width="18" height="12" aria-hidden="true">${sample}</svg>${text}</li>`;
   return html`<ul class="timeline key" aria-label="Legend">${entries.map(entry)}</ul>`;
 }
 

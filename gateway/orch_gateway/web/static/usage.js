@@ -120,7 +120,8 @@ function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
     const values = (line) => line[column].map((value, index) => (line.memory[index] ? value : null));
     const lines = all.map((line) => ({ ...line, values: values(line) }));
     const limitName = kind === "node" ? "total" : "limit";
-    return { label, format, lines, limit, limitName, ...(column === "cpu" ? { base: 10 } : { base: 2, least: 2 ** 20 }) };
+    const scale = column === "cpu" ? { base: 10 } : { base: 2, least: 2 ** 20 };
+    return { label, format, lines, limit, limitName, ...scale };
   }
   return [
     plot("cpu", kind === "stack" ? "CPU" : "Peak CPU", (value) => `${cores(value)} cores`, cpuLimit),
