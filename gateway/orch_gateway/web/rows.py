@@ -324,7 +324,10 @@ def _task_state(task: Task, down: Container[str]) -> str:  # noqa: PLR0911 - one
 
 
 def _fails_requests(task: Task, service: Service) -> bool:
-    return task.spec_version == service.spec_version and fails_requests(service)
+    if task.spec_version == service.spec_version and fails_requests(service):
+        return True
+    # If only one ingress node has the errors, the tasks are not to blame.
+    return any(task.spec_version in route.spec_versions and not route.node_id for route in service.failing_routes)
 
 
 def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json:

@@ -38,7 +38,7 @@ function plotsOf({ requests, errors, median, slow, longest }) {
   const time = (ms) => (ms < 1000 ? `${rounded(ms)} ms` : `${ms < longest ? "" : "over "}${rounded(ms / 1000)} s`);
   // A red line along the axis would look like trouble.
   const failures = { ...line("errors", "errors", errors), isArea: true };
-  const times = [line("median", "c2", median), line("95th percentile", "c3 dashed", slow)];
+  const times = [line("median", "c2", median), { ...line("95th percentile", "c3 dashed", slow), short: "95th" }];
   return [
     { label: "Rate", format: rate, base: 10, lines: [line("requests", "c0", requests), failures] },
     { label: "Response time", format: time, base: 10, least: 10, lines: times },

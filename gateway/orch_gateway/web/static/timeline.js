@@ -28,8 +28,8 @@ const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infin
  * The pointer or the arrow keys select a step, whose values are shown and announced.
  * @param period `{since, step, steps}` in milliseconds.
  * @param plots `{label, format, base, least, limit, limitName, isComparison, lines}`. The axis reaches at least
- *   `least`. A comparison always states all its values. A line is `{name, look, isArea, first, values}`, and a
- *   value may be null.
+ *   `least`. A comparison always states all its values. A line is `{name, short, look, isArea, first, values}`,
+ *   and a value may be null.
  * @param lanes `{name, bars: [{id, started, ended, state, text, reason, title}]}`.
  * @param marks `{at, text, isRollback}`, newest first.
  */
@@ -164,7 +164,8 @@ function Lane({ lane, axis: { since, left, right, x }, y }) {
 const highest = (plot) => plot.lines.reduce((most, line) => Math.max(most, ...line.values), 0);
 
 function readout(plot, index, hasRoom) {
-  const all = plot.lines.map((line) => ({ name: line.name, value: line.values[index - line.first] ?? null }));
+  const nameOf = ({ name, short = name }) => (hasRoom ? name : short);
+  const all = plot.lines.map((line) => ({ name: nameOf(line), value: line.values[index - line.first] ?? null }));
   const found = all.filter(({ value }) => value !== null);
   const text = ({ name, value }) => `${name}: ${plot.format(value)}`;
   if (plot.isComparison || found.length <= (hasRoom ? 4 : 1)) return found.map(text).join(" · ");
