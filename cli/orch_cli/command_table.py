@@ -60,7 +60,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ps": Subcommand("stack.manage:PS", "List the tasks of a stack"),
             "services": Subcommand("stack.manage:LIST_SERVICES", "List the services of a stack"),
             "rm": Subcommand(
-                "stack.manage:RM", "Remove stacks (alias: down)", aliases=("remove", "down"), shortcuts=("down",)
+                "stack.remove:RM", "Remove stacks (alias: down)", aliases=("remove", "down"), shortcuts=("down",)
             ),
             "stop": Subcommand("stack.manage:STOP", "Stop a stack or some of its services for maintenance"),
             "start": Subcommand("stack.manage:START", "Start what `orch stack stop` has stopped"),

@@ -39,6 +39,7 @@ from orch._objects import Objects, as_filters
 from orch._registries import local_logins
 from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_files import load_stack
+from orch._stack_volumes import list_stack_volumes, remove_stack_volumes
 from orch._tasks.handle import Tasks
 from orch_compose.loaded_stack import LoadedStack
 from orch_model.access.privileges import PRIVILEGED
@@ -61,6 +62,7 @@ from orch_proto.control_pb2 import (
     PlanStackResponse,
     RemoveStackRequest,
     StackRollback,
+    StackVolume,
 )
 from orch_proto.objects_pb2 import Stack, StackVersion
 from orch_proto.specs_pb2 import StackSpec
@@ -418,7 +420,7 @@ class Stacks(Objects[Stack]):
         return hold
 
     async def remove(self, name: str, *, wait: bool = True) -> StackRemoval:
-        """Removes a stack with its services, networks, secrets and configs. Volumes are kept.
+        """Removes a stack with its services, networks, secrets and configs. Volumes are kept: see `remove_volumes`.
 
         Args:
             name: the stack's name.
@@ -439,6 +441,31 @@ class Stacks(Objects[Stack]):
         if wait:
             await self.wait_removed(removal)
         return removal
+
+    async def volumes(self, name: str) -> builtins.list[StackVolume]:
+        """Returns each node's copy of a stack's volumes, also after its removal. A notice names unreachable nodes.
+
+        Those that `remove_volumes` would not delete have a ``keep_reason``, or an ``obstacle`` that may pass.
+
+        Raises:
+            PermissionDenied: the caller is not an administrator.
+        """
+        return await list_stack_volumes(self._connection, name)
+
+    async def remove_volumes(
+        self, name: str, listed: Sequence[StackVolume], *, on_result: Callable[[StackVolume], object] | None = None
+    ) -> builtins.list[StackVolume]:
+        """Deletes volumes of a removed stack with their data, and returns the deleted copies. Backups stay.
+
+        Args:
+            name: the stack's name.
+            listed: the result of `volumes`, once the user has agreed to it. Nothing else is deleted.
+            on_result: receives each copy that was deleted, or has got a ``keep_reason`` since it was listed.
+
+        Raises:
+            FailedPrecondition: the stack still runs. Or a copy has an obstacle, and only the others were deleted.
+        """
+        return await remove_stack_volumes(self._connection, name, listed, on_result)
 
     async def follow_removal(
         self, removal: StackRemoval, *, timeout_s: float = WAIT_TIMEOUT_S

@@ -112,6 +112,8 @@ _ROWS: Final = (
     ),
     _write("Control/HoldStack", Callers.DEPLOYERS, audit_wording.hold_stack, _LEADER, Scope.CHECKED),
     _write("Control/RemoveStack", Callers.DEPLOYERS, "remove [stack {0.name}]", _LEADER, Scope.CHECKED),
+    _read("Control/ListStackVolumes", Callers.ADMINS, "list the volumes of [stack {0.stack}]", _LEADER, retried=True),
+    _write("Control/RemoveStackVolume", Callers.ADMINS, "remove [volume {0.volume}]", _LEADER),
     _read("Control/Get", Callers.READERS, audit_wording.get, _HERE, Scope.FILTERED, retried=True, teams_on_worker=True),
     _read(
         "Control/List",

@@ -196,6 +196,7 @@ class BackupRecord(_message.Message):
     DUE_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     OVERDUE_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     PRUNED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    KEPT_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The repository: "state", "images" or "volumes/NAME"."""
     due_at_unix_ms: _builtins.int
@@ -203,6 +204,8 @@ class BackupRecord(_message.Message):
     overdue_at_unix_ms: _builtins.int
     """From then on, the last backup is twice as old as promised. 0 if none is due."""
     pruned_at_unix_ms: _builtins.int
+    kept_until_unix_ms: _builtins.int
+    """The volume was deleted with its stack at this time. Retention forgets no backup up to it."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -228,10 +231,11 @@ class BackupRecord(_message.Message):
         due_at_unix_ms: _builtins.int = ...,
         overdue_at_unix_ms: _builtins.int = ...,
         pruned_at_unix_ms: _builtins.int = ...,
+        kept_until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["damage", b"damage", "failure", b"failure", "last", b"last", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["damage", b"damage", "due_at_unix_ms", b"due_at_unix_ms", "failure", b"failure", "id", b"id", "last", b"last", "meta", b"meta", "overdue_at_unix_ms", b"overdue_at_unix_ms", "pruned_at_unix_ms", b"pruned_at_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["damage", b"damage", "due_at_unix_ms", b"due_at_unix_ms", "failure", b"failure", "id", b"id", "kept_until_unix_ms", b"kept_until_unix_ms", "last", b"last", "meta", b"meta", "overdue_at_unix_ms", b"overdue_at_unix_ms", "pruned_at_unix_ms", b"pruned_at_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -414,11 +418,14 @@ class BackupCall(_message.Message):
     KEEP_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
     MARKER_FIELD_NUMBER: _builtins.int
+    KEPT_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     step: Global___BackupCall.Step.ValueType
     max_pause_ms: _builtins.int
     prune: _builtins.bool
     """After forgetting, free the space."""
     marker: _builtins.str
+    kept_until_unix_ms: _builtins.int
+    """With keep: no backup up to this time is forgotten."""
     @_builtins.property
     def target(self) -> Global___BackupTarget: ...
     @_builtins.property
@@ -447,10 +454,11 @@ class BackupCall(_message.Message):
         keep: Global___Retention | None = ...,
         prune: _builtins.bool = ...,
         marker: _builtins.str = ...,
+        kept_until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "keep", b"keep", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_ids", b"backup_ids", "description", b"description", "keep", b"keep", "marker", b"marker", "max_pause_ms", b"max_pause_ms", "prune", b"prune", "repositories", b"repositories", "step", b"step", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_ids", b"backup_ids", "description", b"description", "keep", b"keep", "kept_until_unix_ms", b"kept_until_unix_ms", "marker", b"marker", "max_pause_ms", b"max_pause_ms", "prune", b"prune", "repositories", b"repositories", "step", b"step", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

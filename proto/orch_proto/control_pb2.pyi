@@ -699,6 +699,115 @@ class RemoveStackRequest(_message.Message):
 Global___RemoveStackRequest: _TypeAlias = RemoveStackRequest  # noqa: Y015
 
 @_typing.final
+class ListStackVolumesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STACK_FIELD_NUMBER: _builtins.int
+    stack: _builtins.str
+    def __init__(
+        self,
+        *,
+        stack: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListStackVolumesRequest: _TypeAlias = ListStackVolumesRequest  # noqa: Y015
+
+@_typing.final
+class RemoveStackVolumeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STACK_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    stack: _builtins.str
+    volume: _builtins.str
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes whose copies the user has agreed to delete."""
+
+    def __init__(
+        self,
+        *,
+        stack: _builtins.str = ...,
+        volume: _builtins.str = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_ids", b"node_ids", "stack", b"stack", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveStackVolumeRequest: _TypeAlias = RemoveStackVolumeRequest  # noqa: Y015
+
+@_typing.final
+class StackVolume(_message.Message):
+    """One node's copy of a stack's volume. Without a keep_reason or an obstacle, it is deleted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    KEEP_REASON_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    node_id: _builtins.str
+    node: _builtins.str
+    """The node's name."""
+    keep_reason: _builtins.str
+    """Why it does not go with the stack."""
+    obstacle: _builtins.str
+    """Why it cannot be deleted now, although it should go."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        node: _builtins.str = ...,
+        keep_reason: _builtins.str = ...,
+        obstacle: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_reason", b"keep_reason", "name", b"name", "node", b"node", "node_id", b"node_id", "obstacle", b"obstacle"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackVolume: _TypeAlias = StackVolume  # noqa: Y015
+
+@_typing.final
+class StackVolumesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_NODES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackVolume]: ...
+    @_builtins.property
+    def unreachable_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the nodes that did not list their volumes. Only ListStackVolumes sets it."""
+
+    def __init__(
+        self,
+        *,
+        volumes: _abc.Iterable[Global___StackVolume] | None = ...,
+        unreachable_nodes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unreachable_nodes", b"unreachable_nodes", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackVolumesResponse: _TypeAlias = StackVolumesResponse  # noqa: Y015
+
+@_typing.final
 class RemoveStackResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -56,6 +56,16 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.RemoveStackRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.RemoveStackResponse.FromString,
                 _registered_method=True)
+        self.ListStackVolumes = channel.unary_unary(
+                '/orch.v1.Control/ListStackVolumes',
+                request_serializer=orch__proto_dot_control__pb2.ListStackVolumesRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.StackVolumesResponse.FromString,
+                _registered_method=True)
+        self.RemoveStackVolume = channel.unary_unary(
+                '/orch.v1.Control/RemoveStackVolume',
+                request_serializer=orch__proto_dot_control__pb2.RemoveStackVolumeRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.StackVolumesResponse.FromString,
+                _registered_method=True)
         self.HoldStack = channel.unary_unary(
                 '/orch.v1.Control/HoldStack',
                 request_serializer=orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
@@ -294,6 +304,20 @@ class ControlServicer:
 
     def RemoveStack(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListStackVolumes(self, request, context):
+        """Says which volumes may be deleted with a stack, which may be gone already.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveStackVolume(self, request, context):
+        """Deletes one of them after the stack's removal, unless it must be kept by now.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -599,6 +623,16 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveStack,
                     request_deserializer=orch__proto_dot_control__pb2.RemoveStackRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.RemoveStackResponse.SerializeToString,
+            ),
+            'ListStackVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListStackVolumes,
+                    request_deserializer=orch__proto_dot_control__pb2.ListStackVolumesRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.StackVolumesResponse.SerializeToString,
+            ),
+            'RemoveStackVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveStackVolume,
+                    request_deserializer=orch__proto_dot_control__pb2.RemoveStackVolumeRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.StackVolumesResponse.SerializeToString,
             ),
             'HoldStack': grpc.unary_unary_rpc_method_handler(
                     servicer.HoldStack,
@@ -919,6 +953,60 @@ class Control:
             '/orch.v1.Control/RemoveStack',
             orch__proto_dot_control__pb2.RemoveStackRequest.SerializeToString,
             orch__proto_dot_control__pb2.RemoveStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListStackVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListStackVolumes',
+            orch__proto_dot_control__pb2.ListStackVolumesRequest.SerializeToString,
+            orch__proto_dot_control__pb2.StackVolumesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveStackVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/RemoveStackVolume',
+            orch__proto_dot_control__pb2.RemoveStackVolumeRequest.SerializeToString,
+            orch__proto_dot_control__pb2.StackVolumesResponse.FromString,
             options,
             channel_credentials,
             insecure,

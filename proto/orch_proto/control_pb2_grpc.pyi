@@ -44,6 +44,10 @@ class ControlStub:
     DiffStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]
     """Compares two versions of a stack, or one with what runs."""
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]
+    ListStackVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]
+    """Says which volumes may be deleted with a stack, which may be gone already."""
+    RemoveStackVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackVolumeRequest, _control_pb2.StackVolumesResponse]
+    """Deletes one of them after the stack's removal, unless it must be kept by now."""
     HoldStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]
     """Stops a stack or some of its services for maintenance, or starts them again."""
     Get: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]
@@ -125,6 +129,10 @@ class ControlAsyncStub(ControlStub):
     DiffStack: _aio.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]  # type: ignore[assignment]
     """Compares two versions of a stack, or one with what runs."""
     RemoveStack: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]  # type: ignore[assignment]
+    ListStackVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]  # type: ignore[assignment]
+    """Says which volumes may be deleted with a stack, which may be gone already."""
+    RemoveStackVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackVolumeRequest, _control_pb2.StackVolumesResponse]  # type: ignore[assignment]
+    """Deletes one of them after the stack's removal, unless it must be kept by now."""
     HoldStack: _aio.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]  # type: ignore[assignment]
     """Stops a stack or some of its services for maintenance, or starts them again."""
     Get: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]  # type: ignore[assignment]
@@ -227,6 +235,22 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveStackResponse, _abc.Awaitable[_control_pb2.RemoveStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListStackVolumes(
+        self,
+        request: _control_pb2.ListStackVolumesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.StackVolumesResponse, _abc.Awaitable[_control_pb2.StackVolumesResponse]]:
+        """Says which volumes may be deleted with a stack, which may be gone already."""
+
+    @_abc_1.abstractmethod
+    def RemoveStackVolume(
+        self,
+        request: _control_pb2.RemoveStackVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.StackVolumesResponse, _abc.Awaitable[_control_pb2.StackVolumesResponse]]:
+        """Deletes one of them after the stack's removal, unless it must be kept by now."""
 
     @_abc_1.abstractmethod
     def HoldStack(

@@ -2528,6 +2528,7 @@ class VolumeCopy(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BELOW_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
+    LEFT_BY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """"NODE_ID/VOLUME" """
     volume: _builtins.str
@@ -2551,6 +2552,10 @@ class VolumeCopy(_message.Message):
     def hold(self) -> Global___VolumeHold:
         """Set while a move or an import needs the copy for itself."""
 
+    @_builtins.property
+    def left_by(self) -> Global___VolumeDeclaration:
+        """Set when a stack that mounts it is removed."""
+
     def __init__(
         self,
         *,
@@ -2565,14 +2570,45 @@ class VolumeCopy(_message.Message):
         generation: _builtins.int = ...,
         superseded_below: _builtins.int = ...,
         node_name: _builtins.str = ...,
+        left_by: Global___VolumeDeclaration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "left_by", b"left_by", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "hold", b"hold", "id", b"id", "is_shared", b"is_shared", "left_by", b"left_by", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "state", b"state", "superseded_below", b"superseded_below", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
+
+@_typing.final
+class VolumeDeclaration(_message.Message):
+    """How removed stacks have declared a volume."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STACK_FIELD_NUMBER: _builtins.int
+    AS_EXTERNAL_FIELD_NUMBER: _builtins.int
+    IS_SHARED_FIELD_NUMBER: _builtins.int
+    stack: _builtins.str
+    """The last one that had it as its own."""
+    as_external: _builtins.bool
+    """A stack has had it as an external volume since then."""
+    is_shared: _builtins.bool
+    """Another stack has had it as its own before."""
+    def __init__(
+        self,
+        *,
+        stack: _builtins.str = ...,
+        as_external: _builtins.bool = ...,
+        is_shared: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_external", b"as_external", "is_shared", b"is_shared", "stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeDeclaration: _TypeAlias = VolumeDeclaration  # noqa: Y015
 
 @_typing.final
 class VolumeReplicas(_message.Message):

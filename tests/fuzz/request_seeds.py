@@ -125,6 +125,8 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
     named = {"kind": "OBJECT_KIND_SERVICE", "reference": "shop_web"}
     seeds: dict[str, dict[str, Any]] = {
         "Control/HoldStack": {"name": "shop", "services": ["web"], "stop": True},
+        "Control/ListStackVolumes": {"stack": "shop"},
+        "Control/RemoveStackVolume": {"stack": "gone", "volume": "gone_data", "node_ids": ["node0"]},
         "Control/RemoveStack": {"name": "shop"},
         "Control/DiffStack": {"name": "shop", "from_version": 1},
         "Control/Get": named,

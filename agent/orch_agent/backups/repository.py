@@ -45,6 +45,12 @@ class _BackupMessage(msgspec.Struct):
     snapshot_id: str = ""
 
 
+class _ForgetGroup(msgspec.Struct):
+    """An entry in the output of ``restic forget --json``."""
+
+    remove: list[tags.ResticSnapshot] | None = None
+
+
 class ResticRepository:
     """A repository at a target. Every method raises `RelayFailed`, with the codes that `BackupCall` lists.
 
@@ -143,10 +149,11 @@ class ResticRepository:
         """Removes backups. Their space stays in use until `prune`."""
         await self._run(Command(["forget", *map(_checked, backup_ids)], writes=True))
 
-    async def keep_only(self, keep: Retention, *, now_ms: int = 0, team: str = "") -> None:
+    async def keep_only(self, keep: Retention, *, now_ms: int = 0, team: str = "", kept_until_ms: int = 0) -> None:
         """Forgets a team's backups that `keep` does not keep, but never the newest.
 
         Those that a wrong clock has dated after `now_ms` stay, and take the place of no other.
+        Those up to `kept_until_ms` stay too.
         """
         backups = await self.backups()
         own = [each for each in backups if each.team == team]
@@ -158,7 +165,15 @@ class ResticRepository:
         arguments = ["forget", f"--tag={tags.OWN_TAG},team={team}" if team else f"--tag={tags.OWN_TAG}"]
         arguments += [f"--keep-tag=team={other}" for other in sorted({each.team for each in backups} - {"", team})]
         arguments += [f"--keep-{name}={count + ahead if count else 0}" for name, count in counts.items()]
-        await self._run(Command(arguments, writes=True))
+        if not kept_until_ms:
+            await self._run(Command(arguments, writes=True))
+            return
+        # restic cannot exempt a period, so it only says what it would forget.
+        output, _ = await self._output(*arguments, "--dry-run", "--json")
+        expired = {each.id for group in _parse(output, list[_ForgetGroup]) for each in group.remove or ()}
+        backup_ids = [each.id for each in own if each.id in expired and each.time_unix_ms > kept_until_ms]
+        if backup_ids:
+            await self.forget(backup_ids)
 
     async def prune(self) -> None:
         """Deletes the data that no backup needs."""

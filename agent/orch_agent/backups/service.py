@@ -152,7 +152,12 @@ async def _forget(call: BackupCall, repository: ResticRepository) -> list[SavedB
     if call.backup_ids:
         await repository.forget(call.backup_ids)
     elif call.HasField("keep"):
-        await repository.keep_only(call.keep, now_ms=call.description.time_unix_ms, team=call.description.team)
+        await repository.keep_only(
+            call.keep,
+            now_ms=call.description.time_unix_ms,
+            team=call.description.team,
+            kept_until_ms=call.kept_until_unix_ms,
+        )
     if call.prune:
         await repository.prune()
     # Each command spends half a second on the password, and the leader needs only this list.

@@ -58,6 +58,11 @@ def add_wait_options(parser: argparse.ArgumentParser, goal: str = "the services 
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
 
 
+def can_ask() -> bool:
+    """Returns whether there is a terminal for `Waiter.confirm`."""
+    return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
+
+
 class Waiter:
     """Times a command from its start, and shows its wait. Create it before anything changes.
 
@@ -70,7 +75,8 @@ class Waiter:
         self._started_s = time.monotonic()
         self._started_unix_ms = now_unix_ms()
         self._display: DeployProgress | None = None
-        self._is_interrupted = False
+        #: Whether Ctrl-C has ended the last wait.
+        self.is_interrupted = False
         self._uncounted_s = 0.0
         text = arguments.timeout
         try:
@@ -137,8 +143,8 @@ class Waiter:
         try:
             with handling_signals(lambda _: waiting.cancel(), signal.SIGINT):
                 await asyncio.wait([waiting])
-            self._is_interrupted = waiting.cancelled()
-            return None if self._is_interrupted else waiting.result()
+            self.is_interrupted = waiting.cancelled()
+            return None if self.is_interrupted else waiting.result()
         finally:
             waiting.cancel()
             await asyncio.gather(waiting, return_exceptions=True)
@@ -147,7 +153,7 @@ class Waiter:
         """Waits until the routes of a stack or of services answer, prints them, and returns the exit status."""
         stack = changed if isinstance(changed, str) else ""
         where: Any = {"stack": changed} if isinstance(changed, str) else {"service": [each.id for each in changed]}
-        if self._arguments.detach or self._is_interrupted:
+        if self._arguments.detach or self.is_interrupted:
             return EXIT_OK
         noted: set[str] = set()
 

@@ -28,6 +28,11 @@ def is_from_before_restore(volume: str) -> bool:
     return bool(_BEFORE_RESTORE.search(volume))
 
 
+def restored_name(volume: str) -> str:
+    """Returns a name without the suffix of `name_before_restore`."""
+    return _BEFORE_RESTORE.sub("", volume)
+
+
 def must_keep(state: VolumeCopyState.ValueType) -> bool:
     """Returns whether only `orch volume rm --node` may delete a copy: it is out of use, but may have newer data."""
     return state in (VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LEFT_BEHIND)

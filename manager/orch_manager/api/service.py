@@ -19,6 +19,7 @@ from orch_manager.api.rebalance import rebalance
 from orch_manager.api.stacks.membership import current_author
 from orch_manager.api.stacks.rollback import diff
 from orch_manager.api.stacks.service import StackApi
+from orch_manager.api.stacks.volumes import StackVolumeApi
 from orch_manager.api.streams import StreamApi
 from orch_manager.api.threads import in_thread
 from orch_manager.api.usage import drop_foreign_usage
@@ -111,6 +112,7 @@ class ControlService(ControlServicer):
         self._streams = streams
         self._calls = calls
         self._volumes = volumes
+        self._stack_volumes = StackVolumeApi(store, calls, volumes)
         self._transfers = transfers
         self._cluster = cluster
         self._audit = audit
@@ -158,6 +160,20 @@ class ControlService(ControlServicer):
         """Starts removing a stack."""
         del context
         return await self._stacks.remove(request)
+
+    async def ListStackVolumes(
+        self, request: control.ListStackVolumesRequest, context: _Context
+    ) -> control.StackVolumesResponse:
+        """Says which volumes may be deleted with a stack."""
+        del context
+        return await self._stack_volumes.plan(request.stack)
+
+    async def RemoveStackVolume(
+        self, request: control.RemoveStackVolumeRequest, context: _Context
+    ) -> control.StackVolumesResponse:
+        """Deletes a volume of a removed stack."""
+        del context
+        return await self._stack_volumes.remove(request)
 
     # ---- objects -------------------------------------------------------------------------------------
 

@@ -339,6 +339,7 @@ class BackupOperations:
         call = backup_call(settings, BackupCall.STEP_FORGET, repository)
         prune = schedule.is_prune_due(record, self._clock.unix_ms())
         call.MergeFrom(BackupCall(keep=keep, backup_ids=backup_ids, prune=prune))
+        call.kept_until_unix_ms = record.kept_until_unix_ms
         call.description.CopyFrom(SavedBackup(time_unix_ms=self._clock.unix_ms(), team=record.last.team))
         try:
             left = await self._steps.run(what, node_id, call)

@@ -112,7 +112,8 @@ def _planned(reader: StoreReader, repository: str, now_ms: int) -> BackupRecord 
     volume = volume_of(repository)
     if volume and policy is not None and record.last.team != owner_by_name(reader, Volume, volume):
         record.ClearField("last")  # the new owner cannot restore it
-    if policy is None and not record.HasField("last") and not record.HasField("damage"):
+    has_backups = record.HasField("last") or record.kept_until_unix_ms
+    if policy is None and not has_backups and not record.HasField("damage"):
         return None
     record = schedule.planned(record, policy, now_ms)
     if repository == IMAGES:

@@ -33,7 +33,7 @@ from orch_cli.output.plan import change_lines, format_plan, grant_lines
 from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.releases import mixed_stack_lines, rollback_advice
 from orch_cli.output.units import format_elapsed
-from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, print_details
+from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, can_ask, print_details
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_CREATE, CHANGE_KIND_NONE, Grant
 
@@ -213,8 +213,7 @@ async def _follow(
 
 def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
     """Asks whether to grant privileges that amount to root on a node."""
-    can_ask = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()
-    if not can_ask:
+    if not can_ask():
         listed = ", ".join(f"{grant.privilege} for {grant.service}" for grant in grants)
         why = f"it asks for privileges that amount to root on a node: {listed}"
         raise CliError(f"cannot deploy stack {stack}", why, "if you trust the file and its images, add --grant")

@@ -1,4 +1,4 @@
-"""``orch stack``: lists, stops, starts and removes stacks."""
+"""``orch stack``: lists, stops and starts stacks."""
 
 from __future__ import annotations
 
@@ -8,16 +8,14 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, note, print_error
+from orch_cli.errors import EXIT_OK, CliError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
-from orch_cli.output.plan import change_lines
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.units import format_ago
 from orch_cli.output.waiting import Waiter, add_wait_options
-from orch_model.backups.policies import SLOT
 from orch_proto.objects_pb2 import Stack
 from orch_support.text import natural_key
 
@@ -141,44 +139,8 @@ async def _follow_hold(cluster: orch.Client, hold: orch.StackHold, waiter: Waite
     return await waiter.wait(cluster, updates, f"the {noun} of the stack {name}", f"orch stack ps {name}", name)
 
 
-# ---- rm ----------------------------------------------------------------------------------------------
-
-
-def _configure_rm(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("stacks", metavar="STACK", nargs="+")
-    add_wait_options(parser, "the removal to finish")
-
-
-async def _run_rm(arguments: argparse.Namespace) -> int:
-    waiter = Waiter(arguments)
-    status = EXIT_OK
-    async with connect(arguments, waiter.on_notice) as cluster:
-        for name in arguments.stacks:
-            try:
-                status = await _remove(cluster, name, waiter) or status
-            except orch.NotFound:
-                note(f"Nothing found in stack: {name}")
-            except orch.OrchError as error:
-                print_error(error)
-                status = EXIT_ERROR
-    return status
-
-
-async def _remove(cluster: orch.Client, name: str, waiter: Waiter) -> int:
-    removal = await cluster.stacks.remove(name, wait=False)
-    for line in change_lines(removal.changes):
-        print(line, flush=True)
-    updates = cluster.stacks.follow_removal(removal, timeout_s=waiter.timeout_s)
-    status = await waiter.wait(cluster, updates, f"the removal of the stack {name}", f"orch stack ps {name}", name)
-    if removal.kept_volumes:
-        names = ", ".join(removal.kept_volumes).replace(SLOT, "*")
-        note(f"volumes and their data were kept: {names}")
-    return status
-
-
 LS: Final = CommandHandler(add_list_options, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
-RM: Final = CommandHandler(_configure_rm, _run_rm)
 STOP: Final = CommandHandler(partial(_configure_hold, "the tasks to exit"), _run_stop)
 START: Final = CommandHandler(partial(_configure_hold, "the tasks to run"), _run_start)

@@ -11,6 +11,7 @@ from orch_manager.releases.stack_versions import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids, used_ids
+from orch_manager.state.stack_volumes import copies_left_by
 from orch_manager.state.volume_copies import LOST, as_lost, predecessors_after_loss, without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -188,6 +189,9 @@ class RemovalLoop:
                     return
                 retained |= item.id in users
                 self._delete_unless_held(transaction, item, users.get(item.id))
+        if not _mark_copies(transaction, stack):
+            self._dirty = True
+            return
         for volume in transaction.find(Volume, stack_id=stack.id):
             if not transaction.has_room():
                 self._dirty = True
@@ -207,6 +211,17 @@ def _leave_copies(transaction: Transaction, service: Service) -> bool:
             if not transaction.has_room():
                 return False
             transaction.stage(edited)
+    return True
+
+
+def _mark_copies(transaction: Transaction, stack: Stack) -> bool:
+    """Notes on copies of volumes how a removed stack has declared them. Returns whether they all fitted."""
+    if not is_converted(cluster_of(transaction)):
+        return True
+    for copy in copies_left_by(transaction, stack):
+        if not transaction.has_room():
+            return False
+        transaction.stage(copy)
     return True
 
 

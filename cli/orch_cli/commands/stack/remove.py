@@ -1,0 +1,102 @@
+"""``orch stack rm``: removes stacks, and on request their volumes."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from typing import Final
+
+import orch
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error, note, print_error
+from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import table_lines
+from orch_cli.output.plan import change_lines
+from orch_cli.output.waiting import Waiter, add_wait_options, can_ask
+from orch_model.backups.policies import SLOT
+from orch_proto.control_pb2 import StackVolume
+from orch_support.text import counted
+
+
+def _configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("stacks", metavar="STACK", nargs="+")
+    parser.add_argument("--volumes", action="store_true", help="also delete its own volumes; lists them and asks first")
+    parser.add_argument("-f", "--force", action="store_true", help="with --volumes: do not ask")
+    add_wait_options(parser, "the removal to finish")
+
+
+async def _run(arguments: argparse.Namespace) -> int:
+    if arguments.volumes and arguments.detach:
+        raise UsageError("nothing was removed", "--volumes has to wait until the tasks have exited", "omit --detach")
+    waiter = Waiter(arguments)
+    status = EXIT_OK
+    names = list(dict.fromkeys(arguments.stacks))
+    async with connect(arguments, waiter.on_notice) as cluster:
+        volumes = await _agree_on_volumes(cluster, names, waiter, force=arguments.force) if arguments.volumes else {}
+        for name in names:
+            try:
+                status = await _remove(cluster, name, waiter, volumes.get(name)) or status
+                if volumes and waiter.is_interrupted:
+                    note(format_error(f"the volumes of stack {name} were not deleted", "", "repeat the command"))
+                    return EXIT_ERROR
+                if volumes:
+                    await _delete_volumes(cluster, name, volumes[name])
+            except orch.OrchError as error:
+                print_error(error)
+                status = EXIT_ERROR
+    return status
+
+
+async def _agree_on_volumes(
+    cluster: orch.Client, stacks: Sequence[str], waiter: Waiter, *, force: bool
+) -> dict[str, list[StackVolume]]:
+    """Lists the volumes of the stacks, and returns them once the user has agreed."""
+    volumes = {name: await cluster.stacks.volumes(name) for name in stacks}
+    copies = [copy for listed in volumes.values() for copy in listed]
+    if copies:
+        rows = [[copy.name, copy.node, _action(copy)] for copy in copies]
+        print(*table_lines(["VOLUME", "NODE", "ACTION"], rows), sep="\n", flush=True)
+    if force:
+        return volumes
+    if not can_ask():
+        raise CliError("nothing was removed", "--volumes asks first, and there is no terminal", "add --force")
+    count = len({copy.name for copy in copies if not copy.keep_reason and not copy.obstacle})
+    if not waiter.confirm(f"Remove {', '.join(stacks)}, and delete the data of {counted(count, 'volume')}?"):
+        raise CliError("nothing was removed")
+    return volumes
+
+
+def _action(copy: StackVolume) -> str:
+    if copy.keep_reason:
+        return f"keep: {copy.keep_reason}"
+    return f"keep for now: {copy.obstacle}" if copy.obstacle else "delete"
+
+
+async def _remove(cluster: orch.Client, name: str, waiter: Waiter, volumes: Sequence[StackVolume] | None) -> int:
+    try:
+        removal = await cluster.stacks.remove(name, wait=False)
+    except orch.NotFound:
+        if not volumes:
+            note(f"Nothing found in stack: {name}")
+        return EXIT_OK
+    for line in change_lines(removal.changes):
+        print(line, flush=True)
+    updates = cluster.stacks.follow_removal(removal, timeout_s=waiter.timeout_s)
+    status = await waiter.wait(cluster, updates, f"the removal of the stack {name}", f"orch stack ps {name}", name)
+    if removal.kept_volumes and volumes is None:
+        names = ", ".join(removal.kept_volumes).replace(SLOT, "*")
+        note(f"volumes and their data were kept: {names}")
+    return status
+
+
+async def _delete_volumes(cluster: orch.Client, stack: str, listed: Sequence[StackVolume]) -> None:
+    def show(copy: StackVolume) -> None:
+        if copy.keep_reason:
+            print(f"Kept volume {copy.name} on {copy.node}: {copy.keep_reason}", flush=True)
+        else:
+            print(f"Deleted volume {copy.name} on {copy.node}", flush=True)
+
+    await cluster.stacks.remove_volumes(stack, listed, on_result=show)
+
+
+RM: Final = CommandHandler(_configure, _run)

@@ -1,0 +1,102 @@
+"""Serves the calls behind ``orch stack rm --volumes``."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from orch_manager.api.stacks.volume_removal import stack_volumes
+from orch_manager.api.threads import in_thread
+from orch_manager.api.volume_calls import VolumeCalls
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import translate_errors
+from orch_manager.state.volume_copies import node_name
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_model.backups.repositories import repository_of
+from orch_proto.backups_pb2 import BackupRecord
+from orch_proto.control_pb2 import NodeResponse, RemoveStackVolumeRequest, StackVolume, StackVolumesResponse
+from orch_proto.node_pb2 import NodeCall, VolumeListCall, VolumeRemoveCall
+from orch_proto.objects_pb2 import Node, Service, Stack
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, from_call_error
+
+
+class StackVolumeApi:
+    """Lists the volumes of a stack, and deletes them once the stack has been removed."""
+
+    def __init__(self, store: Store, calls: NodeCallClient, volumes: VolumeCalls) -> None:
+        self._store = store
+        self._calls = calls
+        self._volumes = volumes
+
+    async def plan(self, stack: str) -> StackVolumesResponse:
+        """Returns the copies that concern a stack, and why some must stay."""
+        listing, unreachable = await self._ask_nodes("")
+        return StackVolumesResponse(volumes=await self._judge(stack, listing), unreachable_nodes=unreachable)
+
+    async def remove(self, request: RemoveStackVolumeRequest) -> StackVolumesResponse:
+        """Judges a volume again, and deletes the named copies if they may still go.
+
+        Raises:
+            FailedPrecondition: the stack exists, or its services do.
+        """
+        name = request.volume
+        what = f"cannot remove the volume {name}"
+        listing, _ = await self._ask_nodes(name)
+        copies = await self._judge_again(request, listing, what)
+        if _deletable(copies) and self._store.get(BackupRecord, repository_of(name)):
+            with translate_errors(what):
+                await self._store.update(partial(_keep_backups, name), reason="remove volume")
+            copies = await self._judge_again(request, listing, what)
+        # Nothing slow may come between the verdict and the call, or the volume could gain a user.
+        doomed = _deletable(copies)
+        call = NodeCall(volume_remove=VolumeRemoveCall(name=name))
+        responses = await self._calls.call_all([node for node in self._store.all(Node) if node.id in doomed], call)
+        await self._volumes.complete(call, responses, None)
+        for response in responses:
+            error = response.result.error
+            if error.code not in ("", "NOT_FOUND"):
+                doomed[response.node_id].obstacle = str(from_call_error(error.code, error.message))
+        return StackVolumesResponse(volumes=copies)
+
+    async def _ask_nodes(self, volume: str) -> tuple[list[NodeResponse], list[str]]:
+        """Returns the listing of one volume or of all, and the names of the nodes that did not answer."""
+        call = NodeCall(volume_list=VolumeListCall(name=volume))
+        listing = await self._calls.call_all(await self._calls.nodes_to_call(None), call)
+        answered = {each.node_id for each in listing if each.result.HasField("volume_list")}
+        with translate_errors("cannot list the volumes"):
+            await self._store.read_barrier()  # a new leader may not have applied the latest services yet
+        await self._volumes.complete(call, listing, None)
+        silent = (node for node in self._store.all(Node) if node.id not in answered)
+        return listing, sorted(node_name(self._store, node.id) for node in silent)
+
+    async def _judge(self, stack: str, listing: list[NodeResponse]) -> list[StackVolume]:
+        if not stack:  # it would match every volume without a label
+            raise InvalidArgument("cannot list the volumes of a stack", "its name is empty", "name the stack")
+        return await in_thread(self._store, partial(stack_volumes, self._store, stack, listing))
+
+    async def _judge_again(
+        self, request: RemoveStackVolumeRequest, listing: list[NodeResponse], what: str
+    ) -> list[StackVolume]:
+        copies = [each for each in await self._judge(request.stack, listing) if each.name == request.volume]
+        for stack in self._store.find(Stack, name=request.stack):
+            advice = f"to remove it with its volumes, run: orch stack rm --volumes {request.stack}"
+            if not stack.pending_delete:
+                raise FailedPrecondition(what, f"stack {request.stack} is deployed", advice)
+            if self._store.find(Service, stack_id=stack.id):
+                raise FailedPrecondition(what, f"stack {request.stack} has not stopped yet", advice)
+        for node_id, copy in _deletable(copies).items():
+            if node_id not in request.node_ids:
+                copy.obstacle = "it was not listed for deletion"
+        return copies
+
+
+def _deletable(copies: list[StackVolume]) -> dict[str, StackVolume]:
+    return {copy.node_id: copy for copy in copies if not copy.keep_reason and not copy.obstacle}
+
+
+def _keep_backups(volume: str, transaction: Transaction) -> None:
+    """Exempts a volume's backups from retention. Those of a new, empty volume with its name would displace them."""
+    if transaction.get(BackupRecord, repository_of(volume)):
+        record = transaction.edit(BackupRecord, repository_of(volume))
+        record.kept_until_unix_ms = max(transaction.now_unix_ms, record.last.time_unix_ms, record.kept_until_unix_ms)
+        transaction.update(record)
