@@ -36,9 +36,8 @@ from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
 from orch._teams import Teams
 from orch._volumes import Volumes
-from orch_proto import daemon_pb2
+from orch_model.nodes import missing_manager_reason
 from orch_proto.control_pb2_grpc import ControlStub
-from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 from orch_rpc.addresses import parse_address
 from orch_rpc.callers import LOGIN_KEY, PAGE_KEY
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
@@ -191,17 +190,4 @@ async def check_manager_socket(path: str) -> None:
             raise
         except OrchError:
             raise error from None
-        raise Unavailable(error.what, *_missing_manager_reason(info)) from error
-
-
-def _missing_manager_reason(info: daemon_pb2.NodeInfoResponse) -> tuple[str, str]:
-    """Returns why a node whose daemon is running has no manager, and what to do."""
-    if info.state == daemon_pb2.MEMBERSHIP_STATE_LOCKED:
-        return "it is locked", "run `orch cluster unlock` on this node"
-    if info.state == daemon_pb2.MEMBERSHIP_STATE_ERROR:
-        return "this node reports an error", "read it with `orch node info`"
-    if info.state == daemon_pb2.MEMBERSHIP_STATE_INACTIVE:
-        return "this node is not in a cluster", "run `orch cluster init` or `orch cluster join`"
-    if info.role == NODE_ROLE_WORKER:
-        return "this node is a worker", "run the command on a manager, or select one with --host or a context"
-    return "it is not listening yet", "try again shortly; `orch node info` shows its state"
+        raise Unavailable(error.what, *missing_manager_reason(info)) from error

@@ -11,8 +11,10 @@ from orch_docker.cluster import cluster_document
 from orch_docker.documents import Json, timestamp
 from orch_docker.nodes import PLUGINS, description_document, engine_version
 from orch_model.enums import enum_word
+from orch_model.nodes import missing_manager_reason
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import MembershipState, NodeInfoResponse
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 _LIMITS: Final = ("MemoryLimit", "SwapLimit", "CpuCfsPeriod", "CpuCfsQuota", "CPUShares", "CPUSet", "PidsLimit")
 #: The fields of ``/info`` that describe parts of dockerd which orch does not have.
@@ -32,6 +34,7 @@ _NOT_APPLICABLE: Final[Json] = {
         "AllowNondistributableArtifactsHostnames": None,
     },
 }
+MANAGER_UNAVAILABLE: Final = "the manager on this node is not available"
 
 
 def info_document(node: NodeInfoResponse) -> Json:
@@ -89,6 +92,16 @@ def info_document(node: NodeInfoResponse) -> Json:
 def membership_state(node: NodeInfoResponse) -> str:
     """Returns Docker's ``LocalNodeState``, such as ``active``."""
     return enum_word(MembershipState, node.state)
+
+
+def missing_manager_fields(node: NodeInfoResponse) -> Json:
+    """Returns the fields of ``Swarm`` while no manager listens on the node."""
+    if node.role != NODE_ROLE_MANAGER:
+        return {}
+    why, advice = missing_manager_reason(node)
+    error = node.error if node.state == MembershipState.MEMBERSHIP_STATE_ERROR else f"{why}; {advice}"
+    # Without ControlAvailable, `docker stack deploy` asks no further, and advises `docker swarm init`.
+    return {"ControlAvailable": True, "Error": f"{MANAGER_UNAVAILABLE}: {error}"}
 
 
 def manager_fields(status: ClusterInfoResponse) -> Json:

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_model.enums import enum_word
-from orch_proto import defaults
+from orch_proto import daemon_pb2, defaults
 from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Node, NodeState
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_ROLE_MANAGER, NodeAvailability
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_ROLE_MANAGER, NODE_ROLE_WORKER, NodeAvailability
 
 _UNHEALTHY: Final = "unhealthy"
 _STATE_NAMES: Final = {state: enum_word(NodeState, state) for state in NodeState.values()}
@@ -91,3 +91,16 @@ def manager_addresses(nodes: Iterable[Node]) -> list[str]:
 def reconnect_spread_s(nodes: int) -> float:
     """Returns the time over which a cluster's agents spread their attempts to connect. It is 0 in a small cluster."""
     return max(0, nodes * defaults.RECONNECT_SPREAD_MS - defaults.AGENT_BACKOFF_FIRST_MS) / 1000
+
+
+def missing_manager_reason(info: daemon_pb2.NodeInfoResponse) -> tuple[str, str]:
+    """Returns why a node whose daemon is running has no manager, and what to do."""
+    if info.state == daemon_pb2.MEMBERSHIP_STATE_LOCKED:
+        return "it is locked", "run `orch cluster unlock` on this node"
+    if info.state == daemon_pb2.MEMBERSHIP_STATE_ERROR:
+        return "this node reports an error", "read it with `orch node info`"
+    if info.state == daemon_pb2.MEMBERSHIP_STATE_INACTIVE:
+        return "this node is not in a cluster", "run `orch cluster init` or `orch cluster join`"
+    if info.role == NODE_ROLE_WORKER:
+        return "this node is a worker", "run the command on a manager, or select one with --host or a context"
+    return "it is starting", "try again shortly; `orch node info` shows its state"

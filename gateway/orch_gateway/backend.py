@@ -8,8 +8,11 @@ from pathlib import Path
 from typing import Final
 
 from orch import Client, Daemon, Denial, LocalSockets, OrchError, OutcomeUnknown, Principal, Unavailable
+from orch_docker.info import MANAGER_UNAVAILABLE
+from orch_model.nodes import missing_manager_reason
 from orch_proto import defaults
 from orch_proto.daemon_pb2 import NodeInfoResponse
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 
@@ -24,6 +27,10 @@ class NoLeader(Unavailable):
 
     def __init__(self, why: str = "", advice: str = "") -> None:
         super().__init__("the cluster has no leader", why, advice or "find the cause with `orch --stale cluster info`")
+
+
+class NoManager(Unavailable):
+    """Raised for a request that needs a manager while none listens on this node. Its words suit a worker."""
 
 
 class Upstreams:
@@ -83,11 +90,21 @@ class Backend:
             return NoLeader()
         return NoLeader(info.no_leader_reason, info.no_leader_advice)
 
+    async def explain_no_manager(self, on_worker: OrchError) -> OrchError:
+        """Returns that this node's manager is starting or locked, or else `on_worker`. The daemon knows the role."""
+        try:
+            info = await self.node_info()
+        except OrchError as error:
+            return error
+        if info.role != NODE_ROLE_MANAGER:
+            return on_worker
+        return Unavailable(MANAGER_UNAVAILABLE, *missing_manager_reason(info))
+
     def require_manager(self, advice: str = "Run this command on a manager") -> None:
         """Raises `Unavailable` unless this node is a manager, with the sentence that Docker's clients look for."""
         self.require_leader()
         if not self.is_manager:
-            raise Unavailable(
+            raise NoManager(
                 f"This node is not a swarm manager. {advice}, "
                 'or use "docker swarm init" or "docker swarm join" if the node is not in a cluster.'
             )
@@ -101,7 +118,7 @@ class Backend:
         info = await self.node_info()
         if info.node_id and not info.knows_all_containers:
             why = "this node has restarted, and only a manager knows all of its containers"
-            raise Unavailable(f"cannot look up container {reference}", why, "run the command on a manager")
+            raise NoManager(f"cannot look up container {reference}", why, "run the command on a manager")
 
     @property
     def client(self) -> Client:

@@ -222,7 +222,7 @@ def test_docker_administers_the_cluster(pair: Playground) -> None:
     key = second("swarm", "unlock-key", "-q").stdout
     pair.kill("manager", 2)
     wait_for_state("locked")
-    assert second("info", "-f", "{{.Swarm.ControlAvailable}}").stdout == "false\n"
+    assert "it is locked" in second("stack", "deploy", "-c", str(pair.file(STACK)), "shop", ok=False).stderr
     second("swarm", "unlock", stdin=key)
     assert second("swarm", "unlock-key", "--rotate", "-q").stdout != key
     second("swarm", "update", "--autolock=false")

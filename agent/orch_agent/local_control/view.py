@@ -33,7 +33,7 @@ LOCAL_KINDS: Final = {
 
 def needs_manager(what: str) -> Unavailable:
     """Returns the error for a request that only a manager can serve."""
-    return Unavailable(f"cannot {what}", "this node is not a swarm manager", "run the command on a manager")
+    return Unavailable(f"cannot {what}", "no manager is available on this node", "run the command on a working manager")
 
 
 @dataclass(slots=True)

@@ -21,7 +21,7 @@ from orch import (
 )
 from orch_docker.documents import InvalidDocumentError
 from orch_gateway.authentication import TASK_PREFIX
-from orch_gateway.backend import Backend, NoLeader
+from orch_gateway.backend import Backend, NoLeader, NoManager
 from orch_gateway.docker import events, system, unsupported
 from orch_gateway.docker.engine import builds, disk_usage, image_transfers, images, volumes
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
@@ -87,6 +87,8 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
         raise
     except NoLeader:
         failure: OrchError = await backend.explain_no_leader()
+    except NoManager as error:
+        failure = await backend.explain_no_manager(error)
     except Exception as error:
         failure = _as_orch_error(error, route)
     finally:

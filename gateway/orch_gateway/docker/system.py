@@ -8,12 +8,13 @@ from typing import Final
 from aiohttp import web
 
 from orch import OrchError, UserRole
-from orch_docker.info import info_document, manager_fields, membership_state
+from orch_docker.info import info_document, manager_fields, membership_state, missing_manager_fields
 from orch_docker.nodes import engine_version
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.stack_deploys import note_info
 from orch_gateway.docker.versions import API_VERSION, MIN_API_VERSION
 from orch_model.images.platforms import normal_architecture
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.version import VERSION
 
 
@@ -21,9 +22,10 @@ async def ping(request: ApiRequest) -> web.Response:
     """Responds to the request with which clients negotiate the API version."""
     state = "active/manager"
     if not request.backend.is_manager:
-        state = membership_state(await request.backend.node_info())
+        node = await request.backend.node_info()
+        state = membership_state(node)
         if state == "active":
-            state = "active/worker"
+            state = "active/manager" if node.role == NODE_ROLE_MANAGER else "active/worker"
     return web.Response(text="OK", headers={"Cache-Control": "no-cache, no-store, must-revalidate", "Swarm": state})
 
 
@@ -46,12 +48,15 @@ async def version(_request: ApiRequest) -> web.Response:
 async def info(request: ApiRequest) -> web.Response:
     """Describes the host and its place in the cluster."""
     note_info(request)
-    document = info_document(await request.backend.local_daemon.info(with_host=True))
+    node = await request.backend.local_daemon.info(with_host=True)
+    document = info_document(node)
     if request.backend.is_manager:
         try:
             document["Swarm"] |= manager_fields(await request.backend.client.cluster.info())
         except OrchError as error:
             document["Swarm"] |= {"ControlAvailable": True, "Error": str(error)}
+    else:
+        document["Swarm"] |= missing_manager_fields(node)
     if warnings := document["Swarm"].get("Warnings"):  # the Docker CLI prints only those at the top level
         document["Warnings"] = [*(document["Warnings"] or ()), *(f"WARNING: {text}" for text in warnings)]
     return web.json_response(document)

@@ -18,7 +18,8 @@ from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.docker.app import add_docker_api
 from orch_proto import control_pb2 as control
 from orch_proto import control_pb2_grpc, daemon_pb2_grpc
-from orch_proto.daemon_pb2 import NodeInfoResponse
+from orch_proto.daemon_pb2 import MembershipState, NodeInfoResponse
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.servers import new_server
 
 # ruff: noqa: N802 -- gRPC's names
@@ -140,5 +141,27 @@ def test_no_retry_is_invited_after_a_write(tmp_path: Path) -> None:
             await server.stop(None)
             during = await writing
             assert (during.status, "unknown" in await during.text()) == (500, True)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(("state", "why"), [("ACTIVE", "it is starting"), ("LOCKED", "it is locked")])
+def test_a_manager_that_does_not_listen_keeps_its_role(tmp_path: Path, state: str, why: str) -> None:
+    """Nobody is told to run ``docker swarm init`` on a manager."""
+
+    async def scenario() -> None:
+        peer = Peer(
+            NodeInfoResponse(
+                node_id="node", role=NODE_ROLE_MANAGER, state=MembershipState.Value(f"MEMBERSHIP_STATE_{state}")
+            )
+        )
+        async with gateway(tmp_path, peer, manager=False) as (client, _):
+            for response in (await client.get("/services"), await client.post("/volumes/prune")):
+                assert response.status == 503
+                assert why in await response.text()
+            swarm = (await (await client.get("/info")).json())["Swarm"]
+            assert swarm["ControlAvailable"]
+            assert why in swarm["Error"]
+            assert "worker" not in (await client.get("/_ping")).headers["Swarm"]
 
     asyncio.run(scenario())

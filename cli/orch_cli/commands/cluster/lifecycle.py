@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
@@ -197,7 +196,7 @@ async def _docker_info(arguments: argparse.Namespace) -> dict[str, Any]:
         swarm = {"NodeID": status.node_id, **manager_fields(status)}
         return {"ServerVersion": engine_version(status.version), "Swarm": swarm}
     document = info_document(node)
-    if os.path.exists(node.manager_socket):  # noqa: ASYNC240 - nothing else runs meanwhile
+    if node.manager_socket:
         try:
             document["Swarm"] |= manager_fields(await _cluster_info(arguments))
         except orch.OrchError as error:

@@ -6,9 +6,9 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, NotFound, Unavailable, UserRole
+from orch import FailedPrecondition, NotFound, UserRole
 from orch_docker.volumes import volume_document
-from orch_gateway.backend import Backend
+from orch_gateway.backend import Backend, NoManager
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_proto.node_pb2 import LocalVolume
@@ -85,7 +85,7 @@ async def prune_volumes(request: ApiRequest) -> web.Response:
     only = filters.prune_filter()
     request.backend.require_leader()
     if not request.backend.is_manager:
-        raise Unavailable(
+        raise NoManager(
             "cannot prune volumes on a worker",
             "only managers know which of them services need",
             "run orch volume prune --node NODE on a manager",
