@@ -134,10 +134,4 @@ def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, r
 
 def _report_wrong_type(node: Node, shape: Shape, path: str, mark: Mark, report: Report) -> None:
     expected = " or ".join(_SHAPE_NAMES[single] for single in Shape if single in shape and single in _SHAPE_NAMES)
-    report.error(mark, path, f"expected {expected}", f"got {describe(node)}", _empty_hint(node))
-
-
-def _empty_hint(node: Node) -> str:
-    if isinstance(node, ScalarNode) and node.empty_variables:
-        return f"the variable {node.empty_variables[0]} is not set"
-    return ""
+    report.error(mark, path, f"expected {expected}", f"got {describe(node)}", value=node)

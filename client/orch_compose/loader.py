@@ -23,7 +23,7 @@ from orch_compose.stack_name import (
 from orch_compose.syntax.encoding import replace_invalid
 from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
-from orch_compose.syntax.report import ComposeError, Problem, Report
+from orch_compose.syntax.report import ComposeError, Origin, Problem, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.templates.placeholders import has_placeholder
 from orch_proto.specs_pb2 import StackSpec
@@ -52,6 +52,8 @@ class Model(NamedTuple):
     warnings: tuple[Problem, ...]
     name_source: NameSource
     inactive_services: tuple[str, ...]
+    #: See `Report.origins`.
+    origins: Mapping[Mark | None, list[Origin]] = {}
 
 
 class LoadOptions(NamedTuple):
@@ -103,7 +105,9 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
     merged, skipped = _active_services(combined, options.profiles, variables, report)
     report.raise_if_problems()
     inactive = tuple(f"{name}_{key}" for key in skipped)
-    return Model(name, merged, options.directory, variables, tuple(report.warnings), name_source, inactive)
+    return Model(
+        name, merged, options.directory, variables, tuple(report.warnings), name_source, inactive, report.origins
+    )
 
 
 def read_stack_name(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> str:
@@ -137,7 +141,7 @@ def build_stack(
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
     """
-    report = Report(warnings=list(model.warnings))
+    report = Report(warnings=list(model.warnings), origins=dict(model.origins))
     root = MappingView(model.root, "", report)
     project = projects.Project(model.name, model.directory, model.variables, read_file, report, check_only=check_only)
     networks = projects.read_networks(root, project)

@@ -206,7 +206,7 @@ def as_pairs(node: Node) -> Node:
     for item in node.items:
         if isinstance(item, ScalarNode):
             name, equals, value = item.text.partition("=")
-            entries[name] = ScalarNode(value if equals else None, value, item.mark, "", item.empty_variables)
+            entries[name] = ScalarNode(value if equals else None, value, item.mark)
             marks[name] = item.mark
     return MapNode(entries, node.mark, marks)
 

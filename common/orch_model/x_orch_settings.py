@@ -23,6 +23,7 @@ from orch_model.services.port_checks import set_port_check
 from orch_model.x_orch_syntax import (
     COUNT,
     DURATION,
+    DURATION_OR_ZERO,
     SHARE,
     Choice,
     Group,
@@ -212,7 +213,9 @@ _ROWS: Final = (
         "serves `host` or `host/path` over HTTPS",
         other_flags=("--route",),
     ),
-    Setting("idle_after", "idle_after_ms", DURATION, "scales to zero after this long without a request to a route"),
+    Setting(
+        "idle_after", "idle_after_ms", DURATION_OR_ZERO, "scales to zero after this long without a request to a route"
+    ),
     Setting("autoscale", "autoscale", _AUTOSCALE, "the replica count follows the CPU usage or the requests"),
     Setting("canary", "canary", _CANARY, "an update stops after its first tasks, until it is promoted"),
     Setting(

@@ -41,7 +41,7 @@ class YamlMapping(Protocol):
     def boolean(self, key: str) -> bool | None:
         """Returns a Boolean."""
 
-    def duration_ms(self, key: str) -> int | None:
+    def duration_ms(self, key: str, *, hint: str) -> int | None:
         """Returns a duration."""
 
 
@@ -84,11 +84,14 @@ class Text(Syntax):
 class _Duration(Syntax):
     metavar = "DURATION"
 
+    def __init__(self, hint: str = "") -> None:
+        self._hint = hint
+
     def parse(self, text: str) -> int | None:
         return None if text in ("", "off") else parse_duration_ms(text)
 
     def read(self, mapping: YamlMapping, key: str) -> int | None:
-        return mapping.duration_ms(key)
+        return mapping.duration_ms(key, hint=self._hint)
 
     def spell(self, value: int) -> str:
         return format_duration_ms(value)
@@ -108,6 +111,8 @@ class _Count(Syntax):
 
 #: In milliseconds.
 DURATION: Final = _Duration()
+#: For a duration that turns a feature on.
+DURATION_OR_ZERO: Final = _Duration("0 turns it off")
 #: For a 64-bit field in which 0 means that it is not set.
 COUNT: Final = _Count()
 #: A percentage, stored as a number from 0 to 1.

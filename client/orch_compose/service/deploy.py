@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_compose.syntax.nodes import ScalarNode
-from orch_compose.syntax.view import MappingView, variable_hint
+from orch_compose.syntax.view import MappingView
 from orch_model.images.platforms import normal_architecture
 from orch_model.services import constraints
 from orch_proto import defaults
@@ -163,7 +163,7 @@ def read_placement(service: MappingView, deploy: MappingView) -> Placement | Non
             try:
                 rule = constraints.parse(node.text)
             except constraints.ConstraintSyntaxError as error:
-                view.report.error(node.mark, path, str(error), "", variable_hint(node))
+                view.report.error(node.mark, path, str(error))
             else:
                 result.constraints.append(f"{rule.key}{'==' if rule.equal else '!='}{rule.value}")
     for node, path in view.items("preferences"):

@@ -7,7 +7,7 @@ from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_either_dia
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.nodes import MapNode, Mark, ScalarNode
 from orch_compose.syntax.report import Cause
-from orch_compose.syntax.view import MappingView, variable_hint
+from orch_compose.syntax.view import MappingView
 
 
 def read_env_files(service: MappingView, project: Project, environment: Mapping[str, str | None]) -> dict[str, str]:
@@ -20,7 +20,7 @@ def read_env_files(service: MappingView, project: Project, environment: Mapping[
     values: dict[str, str] = {}
     for node, where in service.items("env_file"):
         if isinstance(node, ScalarNode) and not node.text:
-            project.report.error(node.mark, where, "the path is empty", "", variable_hint(node))
+            project.report.error(node.mark, where, "the path is empty")
             continue
         entry = MappingView(
             node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, project.report

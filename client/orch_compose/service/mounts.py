@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
-from orch_compose.syntax.view import MappingView, variable_hint
+from orch_compose.syntax.view import MappingView
 from orch_model.backups.policies import BACKUP_LABEL
 from orch_model.services.container_settings import SECRETS_DIRECTORY, TMPFS_FLAGS, TMPFS_VALUES, tmpfs_option
 from orch_model.volumes.drivers import VOLUME_NAME
@@ -76,7 +76,7 @@ def _read_short_syntax(node: ScalarNode, path: str, project: Project) -> Mount |
     try:
         form = parse_volume(node.text)
     except ValueError as error:
-        project.report.error(node.mark, path, f"{node.text!r} is not a valid volume", str(error), variable_hint(node))
+        project.report.error(node.mark, path, f"{node.text!r} is not a valid volume", str(error))
         return None
     for word in form.unknown:
         project.report.warn(

@@ -11,7 +11,7 @@ from orch_compose.project import Project
 from orch_compose.service.networks import predefined_network
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.short_forms import PROTOCOLS, Port, pair_ports, parse_ip_address, parse_ports
-from orch_compose.syntax.view import MappingView, variable_hint
+from orch_compose.syntax.view import MappingView
 from orch_model.network.features import HOST, NONE
 from orch_model.network.published_ports import is_interface_name
 from orch_proto.types_pb2 import (
@@ -87,7 +87,7 @@ def _read_short_syntax(node: ScalarNode, path: str, project: Project) -> list[Po
             path,
             f"{node.text!r} is not a valid port",
             str(error),
-            variable_hint(node) or "write published:target, such as 8080:80",
+            "write published:target, such as 8080:80",
         )
         return []
     return [_config(port, PUBLISH_MODE_INGRESS) for port in ports]

@@ -28,7 +28,7 @@ def read_settings(service: MappingView, spec: ServiceSpec) -> None:
             try:
                 setting.set_from_text(spec, labels[setting.label])
             except ValueError as error:
-                service.view("deploy").error("labels", f"{setting.label} is not valid", str(error))
+                service.view("deploy").pair_error("labels", setting.label, str(error))
     _check_docker_api(extension, spec)
     if spec.HasField("schedule"):
         _check_schedule(service, spec)
@@ -50,7 +50,7 @@ def _check_schedule(service: MappingView, spec: ServiceSpec) -> None:
         elif extension.has("schedule"):
             extension.error("schedule", problem)
         else:
-            deploy.error("labels", f"{SETTINGS['schedule'].label} is not valid", problem)
+            deploy.pair_error("labels", SETTINGS["schedule"].label, problem)
     policy = spec.task.restart
     retries_forever = policy.condition != RESTART_CONDITION_NONE and not policy.max_attempts
     if deploy.has("restart_policy") and retries_forever:

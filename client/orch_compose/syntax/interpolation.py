@@ -13,7 +13,7 @@ from typing import Final
 
 from orch_compose.syntax.encoding import valid_text
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode
-from orch_compose.syntax.report import Cause, Report
+from orch_compose.syntax.report import Cause, Origin, Report
 
 MAX_NESTING: Final = 16
 MAX_TEXT: Final = 1024 * 1024
@@ -43,6 +43,8 @@ class Variables:
     values: Mapping[str, str]
     unset: list[str] = field(default_factory=list)
     enforce: bool = True
+    #: The names that were looked up.
+    used: set[str] = field(default_factory=set)
 
 
 def substitute(text: str, variables: Variables) -> str:
@@ -102,6 +104,7 @@ def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: 
 
 
 def _value(name: str, variables: Variables) -> str:
+    variables.used.add(name)
     value = variables.values.get(name)
     if value is None:
         if name not in variables.unset:
@@ -130,6 +133,7 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
         raise InterpolationError(f"{shown!r} is not a valid expression", why, "write $$ for a dollar sign")
     # The unused branch must not warn about its variables, nor fail on them.
     scratch = Variables(variables.values, enforce=False)
+    variables.used.add(name)
     value = variables.values.get(name)
     missing = value is None or (operator[0] == ":" and value == "")
     used = not missing if operator[-1] == "+" else missing
@@ -184,6 +188,14 @@ def _interpolate_scalar(
                 f"set it, or write ${{{name}:-default}}",
                 cause=Cause.UNSET_VARIABLE,
             )
-    set_but_empty = [name for name in _NAME.findall(node.value) if values.get(name) == ""]
-    empty = tuple(dict.fromkeys([*variables.unset, *set_but_empty]))
-    return ScalarNode(text, text, node.mark, node.tag, empty)
+    report.origins.setdefault(node.mark, []).append(Origin(path, text, _origin_note(variables)))
+    return ScalarNode(text, text, node.mark, node.tag)
+
+
+def _origin_note(variables: Variables) -> str:
+    empty = sorted(name for name in variables.used if not variables.values.get(name))
+    filled = sorted(variables.used.difference(empty))
+    notes = [f"the variable {name} is not set or is empty" for name in empty]
+    if filled:
+        notes.append(f"the value comes from {', '.join(f'${name}' for name in filled)}")
+    return "; ".join(notes)

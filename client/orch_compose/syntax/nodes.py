@@ -23,14 +23,12 @@ class ScalarNode:
     """A scalar.
 
     ``value`` follows YAML 1.2. ``text`` is the original spelling, so that ``1.10`` can be read as a string.
-    ``empty_variables`` lists the variables that expanded to nothing, for use in error messages.
     """
 
     value: str | int | float | bool | None
     text: str
     mark: Mark
     tag: str = ""
-    empty_variables: tuple[str, ...] = ()
     #: The variables of the included project that the value comes from; None in the main project.
     scope: Mapping[str, str] | None = field(default=None, repr=False, compare=False)
 

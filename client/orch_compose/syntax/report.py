@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from orch_compose.syntax.nodes import Mark
+from orch_compose.syntax.nodes import Mark, Node, ScalarNode
 
 MAX_PROBLEMS: Final = 100  # more would only be noise
 
@@ -49,26 +49,63 @@ class ComposeError(Exception):
         super().__init__("\n".join(str(problem) for problem in self.problems))
 
 
+class Origin(NamedTuple):
+    """The variables that a value has come from."""
+
+    #: The attribute path of the value.
+    path: str
+    #: The value after interpolation.
+    text: str
+    #: What an error about the value says of them.
+    note: str
+
+
 @dataclass(slots=True)
 class Report:
     """The errors and warnings found so far. Only errors stop a deploy."""
 
     problems: list[Problem] = field(default_factory=list)
     warnings: list[Problem] = field(default_factory=list)
+    #: The values with variables on each line.
+    origins: dict[Mark | None, list[Origin]] = field(default_factory=dict, repr=False)
 
     def error(
-        self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None
+        self,
+        mark: Mark | None,
+        path: str,
+        what: str,
+        why: str = "",
+        hint: str = "",
+        *,
+        cause: Cause | None = None,
+        value: Node | None = None,
     ) -> None:
         """Adds an error, ignoring duplicates such as those caused by aliases.
+
+        It names the variables in `value`, or else in the value at `mark` and `path`.
 
         Raises:
             ComposeError: `MAX_PROBLEMS` has been reached.
         """
+        why = "; ".join(filter(None, (why, self._variables_note(mark, path, value, what))))
         problem = Problem(mark, path, what, why, hint, cause)
         if problem not in self.problems:
             self.problems.append(problem)
         if len(self.problems) >= MAX_PROBLEMS:
             self.raise_if_problems()
+
+    def _variables_note(self, mark: Mark | None, path: str, value: Node | None, what: str) -> str:
+        if isinstance(value, ScalarNode):
+            mark = value.mark
+        # A line may have several values.
+        on_line = self.origins.get(mark, [])
+        found = [each for each in on_line if each.path == path]
+        # Merging and ``extends`` change paths, so the text has to identify the value then.
+        if isinstance(value, ScalarNode):
+            found += [each for each in on_line if each.text == value.text or each.text.endswith(f"={value.text}")]
+        else:
+            found += [each for each in on_line if repr(each.text) in what]
+        return found[0].note if found else ""
 
     def warn(
         self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None

@@ -17,13 +17,6 @@ _FALSE_WORDS: Final = frozenset({"false", "no", "off", "n", "0"})
 _INTEGER = re.compile(r"[-+]?[0-9]+")
 
 
-def variable_hint(node: ScalarNode) -> str:
-    """Returns a hint that names the empty variables in a value, if there are any."""
-    if node.empty_variables:
-        return f"the variable {', '.join(node.empty_variables)} is not set or is empty"
-    return ""
-
-
 class MappingView:
     """A mapping and its attribute path. For null or missing keys, getters return None or an empty collection."""
 
@@ -59,9 +52,15 @@ class MappingView:
     def error(self, key: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None) -> None:
         """Reports an error at ``key``."""
         node = self.node.entries.get(key)
-        if isinstance(node, ScalarNode):
-            hint = variable_hint(node) or hint
-        self.report.error(self.mark(key), self.where(key), what, why, hint, cause=cause)
+        self.report.error(self.mark(key), self.where(key), what, why, hint, cause=cause, value=node)
+
+    def pair_error(self, key: str, name: str, why: str) -> None:
+        """Reports that the entry ``name`` of the `pairs` at ``key`` is not valid."""
+        node = self.view(key).get(name)
+        for item, _ in self.items(key):
+            if isinstance(item, ScalarNode) and item.text.startswith(f"{name}="):
+                node = item
+        self.report.error(self.mark(key), self.where(key), f"{name} is not valid", why, value=node)
 
     def warn(self, key: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None) -> None:
         """Reports a warning about ``key``."""
@@ -129,12 +128,7 @@ class MappingView:
         text = node.text if not isinstance(node.value, bool) else node.text.lower()
         if text in words:
             return text
-        self.error(
-            key,
-            f"{text!r} is not valid{what}",
-            f"known: {', '.join(words)}",
-            did_you_mean(text, words) or variable_hint(node),
-        )
+        self.error(key, f"{text!r} is not valid{what}", f"known: {', '.join(words)}", did_you_mean(text, words))
         return None
 
     def integer(self, key: str, minimum: int = 0, maximum: int = MAX_INT64) -> int | None:
@@ -202,9 +196,9 @@ class MappingView:
         self.error(key, "expected true or false", f"got {describe(node)}")
         return None
 
-    def duration_ms(self, key: str, minimum: int = 0) -> int | None:
+    def duration_ms(self, key: str, minimum: int = 0, *, hint: str = "") -> int | None:
         """Returns a duration in milliseconds."""
-        return self._quantity(key, "expected a duration", parse_duration_ms, minimum)
+        return self._quantity(key, "expected a duration", parse_duration_ms, minimum, hint)
 
     def size_bytes(self, key: str, minimum: int = 0) -> int | None:
         """Returns a size in bytes."""
@@ -216,7 +210,7 @@ class MappingView:
             return None
         return self._quantity(key, "expected a number of CPUs", parse_nano_cpus, 0)
 
-    def _quantity(self, key: str, what: str, parse: Callable[[str], int], minimum: int) -> int | None:
+    def _quantity(self, key: str, what: str, parse: Callable[[str], int], minimum: int, hint: str = "") -> int | None:
         node = self.scalar(key)
         if node is None:
             return None
@@ -226,7 +220,7 @@ class MappingView:
         try:
             value = parse(node.text)
         except ValueError as error:
-            self.error(key, f"{what}, got {node.text!r}", str(error))
+            self.error(key, f"{what}, got {node.text!r}", str(error), hint)
             return None
         if value < minimum:
             self.error(key, f"{node.text!r} is too small", f"the minimum is {minimum}")
@@ -266,9 +260,7 @@ class MappingView:
                     continue
                 name, equals, value = item.text.partition("=")
                 if not name:
-                    self.report.error(
-                        item.mark, path, "the name is missing", f"{item.text!r} begins with =", variable_hint(item)
-                    )
+                    self.report.error(item.mark, path, "the name is missing", f"{item.text!r} begins with =")
                     continue
                 result[name] = value if equals else None
         return result

@@ -101,3 +101,20 @@ def test_environment_overrides_dotenv() -> None:
         "environment: {A: $A, B: $B, C: }", files={".env": "A=file\nB=file\nC=file\n"}, env={"A": "shell"}
     ).env
     assert list(env) == ["A=shell", "B=file", "C=file"]
+
+
+@pytest.mark.parametrize(
+    ("body", "note"),
+    [
+        ("x-orch: {idle_after: '${IDLE:-}'}", "the variable IDLE is not set or is empty; 0 turns it off"),
+        ("deploy: {replicas: $BAD}", "$BAD"),
+        ("ports: ['${PORT:-80}', '$BAD:80']", "$BAD"),
+        ("networks: [$BAD]", "$BAD"),
+        ("volumes: ['$BAD:/data']", "$BAD"),
+        ("deploy: {labels: [orch.idle_after=$BAD]}", "$BAD"),
+        ("deploy: {labels: {orch.idle_after: $BAD}}", "$BAD"),
+    ],
+)
+def test_a_refused_value_names_its_variable(body: str, note: str) -> None:
+    """It does not matter whether the variable is set, or has a default."""
+    assert note in service_problems(body, env={"BAD": "bad"})[0]
