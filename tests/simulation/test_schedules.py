@@ -292,3 +292,13 @@ async def test_runs_keep_the_stable_revision_while_a_candidate_waits(cluster: Sc
     await cluster.act(restart=True)
     tasks = sorted(cluster.store.find(Task, service_id=cluster.job.id), key=lambda task: task.spec_version)
     assert [task.spec.container.image for task in tasks] == ["job:1", "job:2"]
+
+
+@simulated
+async def test_nobody_is_told_to_run_a_suspended_job(cluster: ScheduleCluster) -> None:
+    """It may have been suspended for a restore, in the middle of a run."""
+    await cluster.deploy(scheduled())
+    for _ in range(7):
+        await cluster.next_minute()
+    await cluster.scale("shop_job", 0)
+    assert not cluster.problems()

@@ -20,6 +20,8 @@ from orch_proto.objects_pb2 import (
 
 def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
     """Describes the last trouble of a scheduled job, until a later run has succeeded."""
+    if is_suspended(service):  # any advice would run it, perhaps in the middle of a restore
+        return None
     status = service.job_status
     name = quote(service.spec.annotations.name)
     command = f"orch job history {name}"
@@ -27,7 +29,7 @@ def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
         advice = f"If it hangs, replace it with `orch service restart {name}`, and give the schedule a timeout."
         return Finding("run", "skips runs", describe_run(run), advice, command, since_unix_ms=run.due_unix_ms)
     run = status.trouble if status.HasField("trouble") else _recent_trouble(snapshot, service)
-    if run is None or is_suspended(service):
+    if run is None:
         return None
     advice = f"This clears when another run succeeds. `orch job run {name}` starts one now."
     return Finding(

@@ -190,6 +190,7 @@ class _Check:
         return max(self._desired, 1) if is_global(self.service) else self._desired
 
     def _problem(self, finding: Finding) -> ClusterProblem:
+        finding = service_wording.unless_it_undoes_a_rollback(self._snapshot, self.service, finding)
         kind: ProblemKind = "container" if is_standalone(self.service) else "service"
         summary = finding.summary
         severity = Severity.WARNING

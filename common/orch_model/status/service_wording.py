@@ -311,6 +311,20 @@ def failing_requests(service: Service) -> Finding:
     )
 
 
+def unless_it_undoes_a_rollback(snapshot: Snapshot, service: Service, finding: Finding) -> Finding:
+    """Replaces the advice to roll back if a stack's rollback has failed. That would restore what was just given up."""
+    stack = snapshot.stacks.get(service.stack_id)
+    rolls_back = finding.repair and finding.repair.kind in (RepairKind.ROLL_BACK_SERVICE, RepairKind.ROLL_BACK_STACK)
+    if not rolls_back or stack is None or not stack.current.restored_version:
+        return finding
+    name = stack.annotations.name
+    advice = (
+        f"The rollback to version {stack.current.restored_version} does not work. Deploy a corrected version, "
+        f"or choose another with `orch stack rollback {name} --to VERSION`."
+    )
+    return replace(finding, advice=advice, command=f"orch stack history {name}", repair=None)
+
+
 def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Finding:
     """Describes an automatic rollback. `failed` is a task of the abandoned version."""
     cause = request_failure(service) or "the new version did not come up"

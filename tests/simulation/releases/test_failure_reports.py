@@ -116,3 +116,16 @@ def test_a_rollback_does_not_strand_an_idle_service() -> None:
             await world.api.stacks.rollback("shop")
 
     simulated(scenario, has_visitors=True)()
+
+
+@simulated
+async def test_a_failed_rollback_is_not_to_be_undone(world: Pods) -> None:
+    """The release that the user has just given up is the service's previous one, and has succeeded."""
+    await world.release(web=web(1))
+    await world.release(web=web(2, "crashes"))
+    await world.release(web=web(3))
+    await world.api.stacks.rollback("shop", to=2, force=True)
+    await world.settle()
+    problems = await world.api.cluster.status("shop")
+    assert "orch stack history shop" in [each.command for each in problems]
+    assert not [each for each in problems if each.repair or "rollback" in each.command]
