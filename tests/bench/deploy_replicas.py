@@ -29,7 +29,7 @@ def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
     """Returns the seconds taken by a deploy and by the following removal."""
     file = playground.file(SLEEPER.format(replicas=replicas, delay="0s"))
     started = time.monotonic()
-    args = [ORCH, "deploy", "--name", "bench", "--progress", "plain", file]
+    args = [ORCH, "deploy", "--name", "bench", "--progress", "json", file]
     environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
     deployed = 0.0
     with subprocess.Popen(
@@ -37,7 +37,7 @@ def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
     ) as deploy:
         assert deploy.stderr is not None
         for line in deploy.stderr:
-            if f"{replicas}/{replicas} running" in line and not deployed:
+            if f'"running": {replicas},' in line and not deployed:
                 deployed = time.monotonic() - started
     assert deploy.returncode == 0
     assert len(playground.running("bench_sleeper")) == replicas

@@ -32,12 +32,12 @@ def work() -> None:
         environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
         for replicas in map(int, sys.stdin):
             file = playground.file(SLEEPER.format(replicas=replicas, delay="0s"))
-            command = [ORCH, "deploy", "--name", "bench", "--progress", "plain", file]
+            command = [ORCH, "deploy", "--name", "bench", "--progress", "json", file]
             started = time.monotonic()
             with subprocess.Popen(
                 command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment
             ) as deploy:
-                assert any(f"{replicas}/{replicas} running" in line for line in deploy.stdout or ())
+                assert any(f'"running": {replicas},' in line for line in deploy.stdout or ())
                 elapsed_s = time.monotonic() - started
                 deploy.kill()
             started = time.monotonic()

@@ -54,7 +54,7 @@ def test_ctrl_c_stops_waiting_but_not_the_deploy(clean: Playground) -> None:
     """The command exits with status 0 and says how to follow the deploy."""
     file = clean.file("services: {web: {image: 'test:1', stop_signal: KILL}}")
     host = f"unix://{clean.node.manager_socket}"
-    command = [ORCH, "--host", host, "deploy", "--name=left", "--monitor=1m", file]
+    command = [ORCH, "--host", host, "deploy", "--name=left", "--monitor=1m", "--progress=json", file]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         assert "running" in process.stderr.readline()

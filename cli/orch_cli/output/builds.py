@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import sys
+import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from typing import Final
 
 from orch import BuildEvent, BuildEventKind, BuildStatus, TransferProgress
 from orch_cli.output.build_terminal import TerminalBuildProgress
 from orch_cli.output.escaping import strip_sequences
+from orch_cli.output.pace import SIGN_OF_LIFE_S
 from orch_cli.output.transfers import TransferDisplay
 from orch_model.builds.git_checkout import without_credentials
+
+_FAILURE_LINES: Final = 200
 
 
 @contextmanager
@@ -25,10 +31,44 @@ def build_display(style: str) -> Iterator[Callable[[BuildEvent], None] | None]:
         yield None if style == "quiet" else _print_event
 
 
-class StackBuildDisplay:
-    """Shows the progress of `orch.Images.build_and_deliver` on standard error."""
+class BriefBuildLog:
+    """Prints a line for each step that has run, and the last output of one that fails."""
 
     def __init__(self) -> None:
+        self._titles: dict[int, str] = {}
+        self._output: dict[int, deque[BuildEvent]] = {}
+        self._printed_s = time.monotonic()
+
+    def show(self, event: BuildEvent) -> None:
+        """Shows an event, or keeps it until its step ends."""
+        step = event.step
+        if event.kind is BuildEventKind.STARTED:
+            self._titles[step] = event.text
+        elif event.kind is BuildEventKind.OUTPUT:
+            self._output.setdefault(step, deque(maxlen=_FAILURE_LINES)).append(event)
+            if time.monotonic() - self._printed_s >= SIGN_OF_LIFE_S:
+                self._print(plain_line(event))
+        elif event.kind in (BuildEventKind.DONE, BuildEventKind.CACHED, BuildEventKind.FAILED):
+            title = f"#{step} {self._titles.pop(step, '')}"
+            output = self._output.pop(step, ())
+            if event.kind is BuildEventKind.FAILED:
+                self._print(title, *map(plain_line, (*output, event)))
+            elif event.kind is BuildEventKind.DONE:
+                self._print(f"{title} ({event.elapsed_s:.1f}s)")
+        else:
+            self._print(plain_line(event))
+
+    def _print(self, *lines: str) -> None:
+        self._printed_s = time.monotonic()
+        for line in lines:
+            _print_line(line)
+
+
+class StackBuildDisplay:
+    """Shows the progress of `orch.Images.build_and_deliver` on standard error, if `is_brief` as a `BriefBuildLog`."""
+
+    def __init__(self, *, is_brief: bool = False) -> None:
+        self._is_brief = is_brief
         self._current = ExitStack()
         self._show_event: Callable[[BuildEvent], None] | None = None
         self._transfers = TransferDisplay(sys.stderr)
@@ -38,7 +78,10 @@ class StackBuildDisplay:
         match progress:
             case BuildStatus(build=build, has_ended=False):
                 print(f"Building {build.image} from {without_credentials(build.context)}", file=sys.stderr, flush=True)
-                self._show_event = self._current.enter_context(build_display("auto"))
+                if self._is_brief:
+                    self._show_event = BriefBuildLog().show
+                else:
+                    self._show_event = self._current.enter_context(build_display("auto"))
             case BuildStatus():
                 self._current.close()
                 self._transfers = TransferDisplay(sys.stderr)  # restarts its clock
@@ -49,7 +92,11 @@ class StackBuildDisplay:
 
 
 def _print_event(event: BuildEvent) -> None:
-    print(strip_sequences(plain_line(event)).replace("\r", " "), file=sys.stderr, flush=True)
+    _print_line(plain_line(event))
+
+
+def _print_line(line: str) -> None:
+    print(strip_sequences(line).replace("\r", " "), file=sys.stderr, flush=True)
 
 
 def plain_line(event: BuildEvent) -> str:

@@ -13,7 +13,8 @@ from typing import Final, TextIO
 from orch import ServiceConvergence, ServiceProgress, TaskTransfer
 from orch_cli.output.escaping import escape_line, redraw
 from orch_cli.output.listing import truncate
-from orch_cli.output.transfers import LOG_INTERVAL_S, describe_transfer, phase_name
+from orch_cli.output.pace import FIRST_LINE_S, SIGN_OF_LIFE_S, next_line_s
+from orch_cli.output.transfers import describe_transfer, phase_name
 from orch_cli.output.units import format_elapsed
 
 STYLES: Final = ("auto", "tty", "plain", "json", "quiet")
@@ -22,12 +23,6 @@ _MARKS: Final = {
     **dict.fromkeys((ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION), "✔"),
     **dict.fromkeys((ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK), "✘"),
 }
-#: Plain output mentions a service that is still working after this many seconds.
-_FIRST_LINE_S: Final = 1.0
-#: It then prints another reason after this many seconds,
-_REASON_INTERVAL_S: Final = 10.0
-#: and repeats an unchanged line after this many, because CI systems end silent jobs.
-_REPEAT_S: Final = 60.0
 #: The image download that each service waits for, by service name.
 Transfers = Mapping[str, TaskTransfer]
 _NO_TRANSFERS: Final[Transfers] = {}
@@ -100,8 +95,6 @@ class _Line:
     service: ServiceProgress
     description: str
     at_s: float
-    #: How long to wait before the next line about a download; 0 if this one is about something else.
-    pull_interval_s: float
 
 
 class PlainProgress(DeployProgress):
@@ -110,29 +103,28 @@ class PlainProgress(DeployProgress):
     def __init__(self, stack: str, stream: TextIO) -> None:
         super().__init__(stack, stream)
         self._shown: dict[str, _Line] = {}
-        self._is_first = True
+        #: When the wait began, which may be after a long build.
+        self._started_s: float | None = None
+        self._last_line_s = 0.0
 
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
         """Prints the services whose state has changed in a way that matters."""
-        is_first = self._is_first
-        self._is_first = False
+        if self._started_s is None:
+            self._started_s = elapsed_s
+            for service in services:
+                if self._stack and service.verdict is ServiceConvergence.CONVERGED:  # it has not changed
+                    self._shown[service.name] = _Line(service, _describe(service, transfers), 0)
+        waited_s = elapsed_s - self._started_s
         for service in services:
-            last = self._shown.get(service.name)
             description = _describe(service, transfers)
-            is_unchanged = is_first and service.verdict is ServiceConvergence.CONVERGED
-            if is_unchanged and self._stack:
-                self._shown[service.name] = _Line(service, description, elapsed_s, 0)  # the stack's summary lists it
+            if waited_s < self._due_s(service, description):
                 continue
-            is_pulling = service.name in transfers
-            if elapsed_s < _due_s(service, description, last, is_pulling=is_pulling):
-                continue
-            doubled_s = 2 * last.pull_interval_s if last else 0  # so that a long download does not fill the log
-            interval_s = min(max(LOG_INTERVAL_S, doubled_s), _REPEAT_S / 2)
-            self._shown[service.name] = _Line(service, description, elapsed_s, interval_s if is_pulling else 0)
+            self._shown[service.name] = _Line(service, description, waited_s)
+            self._last_line_s = waited_s
             parts = [_counts(service)]
-            if is_pulling or not _counts_say_it_all(service):
+            if service.name in transfers or not _counts_say_it_all(service):
                 parts.append(description)
             if service.restarts:
                 parts.append("restarted once" if service.restarts == 1 else f"restarted {service.restarts} times")
@@ -140,30 +132,25 @@ class PlainProgress(DeployProgress):
             print(f"{line} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
 
     def notify(self, text: str) -> None:
-        """Prints the message. The next update prints all services again."""
+        """Prints the message. All services are then printed again."""
         print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
         self._shown.clear()
 
-
-def _due_s(service: ServiceProgress, description: str, last: _Line | None, *, is_pulling: bool) -> float:
-    """Returns the elapsed time from which a service's state is worth a line in a log."""
-    is_result = service.verdict not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
-    is_complete = 0 < service.desired == service.achieved
-    if last is None:
-        is_news = is_result or is_complete or service.failing_task or is_pulling
-        return 0 if is_news else _FIRST_LINE_S
-    stays_paused = service.verdict is last.service.verdict is ServiceConvergence.PAUSED
-    is_new_failure = not stays_paused and service.failing_task not in ("", last.service.failing_task)
-    is_new_result = is_result and service.verdict is not last.service.verdict
-    if is_new_failure or is_new_result:
-        return 0
-    if is_pulling:
-        return last.at_s + last.pull_interval_s
-    if (service.achieved, service.desired) != (last.service.achieved, last.service.desired):
-        return 0 if is_complete else last.at_s + _REASON_INTERVAL_S / 2
-    if description != last.description and not stays_paused:
-        return last.at_s + _REASON_INTERVAL_S
-    return math.inf if service.verdict is ServiceConvergence.CONVERGED else last.at_s + _REPEAT_S
+    def _due_s(self, service: ServiceProgress, description: str) -> float:
+        """Returns the time into the wait from which a service's state is worth a line."""
+        last = self._shown.get(service.name)
+        is_result = service.verdict not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
+        is_converged = service.verdict is ServiceConvergence.CONVERGED
+        if last is None:
+            return 0 if is_result or service.failing_task else FIRST_LINE_S
+        stays_paused = service.verdict is last.service.verdict is ServiceConvergence.PAUSED
+        is_new_failure = not stays_paused and service.failing_task not in ("", last.service.failing_task)
+        if is_new_failure or (is_result and service.verdict is not last.service.verdict):
+            return 0
+        has_changed = description != last.description or _counts(service) != _counts(last.service)
+        if has_changed and not stays_paused:
+            return next_line_s(last.at_s)
+        return math.inf if is_converged else self._last_line_s + SIGN_OF_LIFE_S
 
 
 class JsonProgress(DeployProgress):

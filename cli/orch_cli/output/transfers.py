@@ -13,13 +13,12 @@ from orch import TransferProgress
 from orch_cli.errors import format_error, note
 from orch_cli.output.escaping import redraw
 from orch_cli.output.listing import truncate
+from orch_cli.output.pace import next_line_s
 from orch_cli.output.units import format_ago, format_elapsed, format_size, format_time
 from orch_model.enums import enum_word
 from orch_model.volumes.copies import export_command
 from orch_proto.node_pb2 import ImageTransfer, TransferredVolume
 
-#: Seconds between lines with new byte counts when the output is not a terminal.
-LOG_INTERVAL_S: Final = 2.0
 _UNITS: Final = ((10**9, "GB"), (10**6, "MB"), (10**3, "kB"))
 _PREPOSITIONS: Final = {
     ImageTransfer.PHASE_PUSHING: "to",
@@ -71,7 +70,7 @@ def _unit_for(size_bytes: int) -> tuple[int, str]:
 class TransferDisplay:
     """Prints messages and byte counts.
 
-    On a terminal, it redraws one line per node. Otherwise it prints a line every few seconds.
+    On a terminal, it redraws one line per node. Otherwise byte counts get a rare line, however many nodes there are.
 
     Args:
         stream: the output stream.
@@ -86,7 +85,7 @@ class TransferDisplay:
         self._started_s = time.monotonic()
         self._lines: dict[str, str] = {}
         self._drawn = 0
-        self._logged: dict[str, tuple[object, float]] = {}
+        self._logged_s = 0.0
 
     def show(self, progress: TransferProgress) -> None:
         """Shows a report from the client."""
@@ -107,8 +106,8 @@ class TransferDisplay:
 
     def update(self, transfer: ImageTransfer, node: str = "") -> None:
         """Updates the byte counts. ``node`` distinguishes concurrent transfers."""
-        now_s = time.monotonic()
-        line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(now_s - self._started_s)})"
+        elapsed_s = time.monotonic() - self._started_s
+        line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(elapsed_s)})"
         if self._stream.isatty():
             if _is_data(transfer) and transfer.total_bytes:
                 bar = "=" * (_BAR_WIDTH * transfer.done_bytes // transfer.total_bytes)
@@ -116,11 +115,8 @@ class TransferDisplay:
             self._lines[node] = line
             self._write("")
             return
-        step = (transfer.phase, transfer.layer, transfer.done_bytes == transfer.total_bytes)
-        last_step, logged_s = self._logged.get(node, (None, 0.0))
-        is_due = step != last_step or now_s - logged_s >= LOG_INTERVAL_S
-        if self._logs and is_due:
-            self._logged[node] = step, now_s
+        if self._logs and elapsed_s >= next_line_s(self._logged_s):
+            self._logged_s = elapsed_s
             self.message(line)
 
     def finish(self, node: str = "") -> None:

@@ -46,7 +46,7 @@ EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
 }
 UNREACHABLE_ADVICE: Final = "`orch node ls` shows the nodes; one that reconnects stops the tasks that it should not run"
 _REPORTED_CRASHES: Final = 10
-_LOG_LINES: Final = 25  # enough for the message above a stack trace of Node.js
+_LOG_LINES: Final = 50  # enough for the message above a stack trace of Node.js, with its list of modules
 _LOG_TIMEOUT_S: Final = 5.0
 
 

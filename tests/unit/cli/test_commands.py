@@ -37,7 +37,8 @@ def test_deploy_waits_for_all_tasks(tmp_path: Path) -> None:
     result = run(tmp_path, FakeControl(on_apply=all_run), "deploy", "FILE", "--timeout", "20s")
     assert result.status == 0, result.err
     assert "Creating service shop_db\nCreating service shop_web\n" in result.out
-    assert "web       2         2         2            0          converged" in result.out
+    assert "Stack shop converged" in result.out
+    assert "SERVICE" not in result.out, "a log needs no table of services that simply run"
 
 
 def test_a_crash_during_a_deploy_is_reported(tmp_path: Path) -> None:

@@ -8,9 +8,11 @@ from operator import itemgetter
 
 import pytest
 
+from orch import BuildEvent, BuildEventKind
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch_cli.errors import UsageError
 from orch_cli.options.values import parse_variables
+from orch_cli.output.builds import BriefBuildLog
 from orch_cli.output.convergence import JsonProgress, PlainProgress, TerminalProgress
 from orch_cli.output.images import image_rows
 from orch_cli.output.listing import Column, Listing, print_listing
@@ -153,21 +155,22 @@ def test_plain_progress_has_a_line_per_change() -> None:
     """Without a terminal, an unchanged state prints nothing."""
     stream = io.StringIO()
     plain = PlainProgress("shop", stream)
-    for step in STEPS:
-        plain.update(step, 1.0)
+    for now_s in range(30):
+        plain.update(STEPS[0], now_s)
+    plain.update(STEPS[2], 30)
     lines = stream.getvalue().splitlines()
-    assert [line[9:] for line in lines] == ["web 0/2 running, web.1: preparing (1.0s)", "web 2/2 running (1.0s)"]
+    assert [line[9:].partition(" (")[0] for line in lines] == ["web 0/2 running, web.1: preparing", "web 2/2 running"]
 
 
 def test_plain_progress_omits_states_that_do_not_last() -> None:
-    """An ordinary start takes two lines, a long wait is repeated once a minute, and a failure appears at once."""
+    """An ordinary start takes no line, a long wait is repeated once a minute, and a failure appears at once."""
     stream, working = io.StringIO(), ServiceConvergence.WORKING
     plain = PlainProgress("shop", stream)
     plain.update([ServiceProgress("shop_unchanged", 1, 1, 0, ServiceConvergence.CONVERGED)], 0)
     for tick, state in enumerate(("new", "pending", "assigned", "preparing", "starting", "checking")):
         plain.update([ServiceProgress("shop_web", 9, tick, 0, working, state)], tick / 2)
     plain.update([ServiceProgress("shop_web", 9, 9, 0, working, "checking")], 3)
-    assert len(stream.getvalue().splitlines()) == 2
+    assert not stream.getvalue()
     for now_s in range(3, 100):
         plain.update([ServiceProgress("shop_db", 2, 2, 0, ServiceConvergence.WAITING, "waits", outdated=2)], now_s)
     assert stream.getvalue().count("db 2/2 running (0 up to date), waits") == 2
@@ -241,3 +244,12 @@ def test_a_bare_variable_that_is_not_set_is_skipped(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("PRESENT", "1")
     monkeypatch.delenv("ABSENT", raising=False)
     assert parse_variables(["PRESENT", "ABSENT", "EMPTY="], "variable") == {"PRESENT": "1", "EMPTY": ""}
+
+
+def test_a_brief_build_shows_only_the_output_of_a_failure(capsys: pytest.CaptureFixture[str]) -> None:
+    """A step that has run gets one line, and a cached one none."""
+    log = BriefBuildLog()
+    for step, end in enumerate((BuildEventKind.CACHED, BuildEventKind.DONE, BuildEventKind.FAILED)):
+        for kind, text in ((BuildEventKind.STARTED, "RUN"), (BuildEventKind.OUTPUT, "words"), (end, "exit 1")):
+            log.show(BuildEvent(kind=kind, step=step, text=text))
+    assert capsys.readouterr().err.splitlines() == ["#1 RUN (0.0s)", "#2 RUN", "#2 0.000 words", "#2 ERROR: exit 1"]

@@ -2,10 +2,14 @@
 
 import io
 import json
+from types import SimpleNamespace
+
+import pytest
 
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import TaskTransfer
 from orch_cli.output.convergence import make_progress
+from orch_cli.output.transfers import TransferDisplay
 from orch_proto.node_pb2 import ImageTransfer
 
 WEB = ServiceProgress(
@@ -14,19 +18,19 @@ WEB = ServiceProgress(
 
 
 def shown(style: str) -> list[str]:
-    """Returns the output for a download that advances ten times a second for three seconds."""
+    """Returns the output for a download that advances once a second for half a minute."""
     stream = io.StringIO()
     progress = make_progress(style, "shop", stream)
     for tick in range(30):
         transfer = ImageTransfer(
             phase=ImageTransfer.PHASE_PULLING, peer="node-1", done_bytes=(100 + tick) * 10**6, total_bytes=416 * 10**6
         )
-        progress.update([WEB], tick / 10, {WEB.name: TaskTransfer("node-2", transfer)})
+        progress.update([WEB], tick, {WEB.name: TaskTransfer("node-2", transfer)})
     return stream.getvalue().splitlines()
 
 
 def test_a_log_is_not_flooded() -> None:
-    """A log gets one line every two seconds."""
+    """A log gets a line after 10 and after 20 seconds."""
     _, second = shown("plain")
     assert "node-2: pulling image from node-1, 120 of 416 MB" in second
 
@@ -49,3 +53,14 @@ def test_lost_contact_erases_the_figures() -> None:
     progress.update([WEB], 0)
     progress.notify("lost contact")
     assert stream.getvalue().endswith("\x1b[1A\x1b[Jlost contact\n")
+
+
+def test_a_delivery_to_many_nodes_takes_few_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lines of a log depend neither on the nodes nor on the layers."""
+    stream, now_s = io.StringIO(), 0
+    monkeypatch.setattr("orch_cli.output.transfers.time", SimpleNamespace(monotonic=lambda: now_s))
+    display = TransferDisplay(stream)
+    for now_s in range(150):
+        for node in "abc":
+            display.update(ImageTransfer(layer=str(now_s), done_bytes=now_s, total_bytes=150), node)
+    assert len(stream.getvalue().splitlines()) == 5

@@ -36,6 +36,7 @@ from orch_cli.output.units import format_elapsed
 from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, can_ask, print_details
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_CREATE, CHANGE_KIND_NONE, Grant
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
 
 def _add_shared_options(parser: argparse.ArgumentParser) -> None:
@@ -117,7 +118,8 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
     async with connect(arguments, waiter.on_notice) as cluster:
         if stack.name_source is not orch.NameSource.COMMAND_LINE and not arguments.quiet:
             print(f"Deploying stack {name} (from {stack.name_source})", flush=True)
-        on_build = None if arguments.quiet else StackBuildDisplay().show
+        is_brief = arguments.progress != "plain" and not sys.stderr.isatty()
+        on_build = None if arguments.quiet else StackBuildDisplay(is_brief=is_brief).show
         confirm = None if arguments.grant else partial(_confirm, name, waiter)
         deployment = await cluster.stacks.deploy(
             stack,
@@ -221,8 +223,22 @@ def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
     return waiter.confirm("Grant them?")
 
 
+def _summarised(
+    progress: orch.Progress, deployment: orch.Deployment
+) -> tuple[Sequence[orch.ServiceProgress], Sequence[orch.ServiceProgress]]:
+    """Returns the services for the table, and those whose ports are shown. A log gets only what is news."""
+    if sys.stdout.isatty():
+        return progress.services, progress.services
+    changes = (change for change in deployment.changes if change.kind == OBJECT_KIND_SERVICE)
+    changed = {change.name for change in changes if change.change != CHANGE_KIND_NONE}
+    converged = orch.ServiceConvergence.CONVERGED
+    news = [each for each in progress.services if each.name in changed or each.verdict is not converged]
+    return [each for each in news if each.restarts or each.state != converged.value], news
+
+
 def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed_s: float) -> None:
     stack = deployment.name
+    in_table, with_ports = _summarised(progress, deployment)
     rows = [
         [
             service.name.removeprefix(f"{stack}_"),
@@ -232,10 +248,11 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
             str(service.restarts),
             service.state,
         ]
-        for service in progress.services
+        for service in in_table
     ]
-    print("\n".join(table_lines(["SERVICE", "DESIRED", "RUNNING", "UP-TO-DATE", "RESTARTS", "STATE"], rows)))
-    for service in progress.services:
+    if rows:
+        print("\n".join(table_lines(["SERVICE", "DESIRED", "RUNNING", "UP-TO-DATE", "RESTARTS", "STATE"], rows)))
+    for service in with_ports:
         for line in publishing_lines(service.name.removeprefix(f"{stack}_"), service.endpoint):
             print(line)
     created = {change.name for change in deployment.changes if change.change == CHANGE_KIND_CREATE}
