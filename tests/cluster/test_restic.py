@@ -285,3 +285,13 @@ def test_read_only_access(target: BackupTarget, data: Path, tmp_path: Path) -> N
         with sftp_target(tmp_path / "sftp", options=options) as served:
             asyncio.run(restore(served.target, saved.id, tmp_path / options))
             assert_fails(ResticRepository(served.target, VOLUME).test_writing(), "PERMISSION_DENIED")
+
+
+@pytest.mark.long
+@both_versions
+def test_retention_spares_the_backups_of_a_deleted_volume(target: BackupTarget, data: Path) -> None:
+    """It still thins out those of the new volume with that name."""
+    old, _, newest = (asyncio.run(save(target, data, 1_790_000_000_000 + step * 1000)) for step in range(3))
+    repository = ResticRepository(target, VOLUME)
+    asyncio.run(repository.keep_only(Retention(), team="shop", kept_until_ms=old.time_unix_ms))
+    assert asyncio.run(repository.backups()) == [old, newest]

@@ -170,7 +170,9 @@ class ResticRepository:
             return
         # restic cannot exempt a period, so it only says what it would forget.
         output, _ = await self._output(*arguments, "--dry-run", "--json")
-        expired = {each.id for group in _parse(output, list[_ForgetGroup]) for each in group.remove or ()}
+        expired = {
+            each.id[: tags.ID_LENGTH] for group in _parse(output, list[_ForgetGroup]) for each in group.remove or ()
+        }
         backup_ids = [each.id for each in own if each.id in expired and each.time_unix_ms > kept_until_ms]
         if backup_ids:
             await self.forget(backup_ids)
