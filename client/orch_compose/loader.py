@@ -53,7 +53,7 @@ class Model(NamedTuple):
     name_source: NameSource
     inactive_services: tuple[str, ...]
     #: See `Report.origins`.
-    origins: Mapping[Mark | None, list[Origin]] = {}
+    origins: Mapping[Mark | None, list[Origin]]
 
 
 class LoadOptions(NamedTuple):
