@@ -54,7 +54,7 @@ from orch_model.builds.spec import Build
 from orch_model.ingress.listing import ServiceRoute
 from orch_model.status.examination import Examination
 from orch_model.status.explanation import Explanation, Step
-from orch_model.status.problem import ClusterProblem, Severity
+from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import (
@@ -132,6 +132,8 @@ __all__ = [
     "Progress",
     "Registries",
     "RemovalTimeoutError",
+    "Repair",
+    "RepairKind",
     "RequestCounts",
     "ResourceExhausted",
     "RouteReport",

@@ -16,7 +16,7 @@ from orch_proto.backups_pb2 import BackupRecord, BackupTarget, BackupTargetRespo
 from orch_rpc.errors import rpc_errors
 
 #: For calls that contact the target. The leader ends each step by itself, and knows better what went wrong.
-_TARGET_TIMEOUT_S: Final = 600.0
+TARGET_TIMEOUT_S: Final = 600.0
 OnSaved = Callable[[SavedBackup], None] | None
 
 
@@ -43,7 +43,7 @@ class Backups:
         """
         request = backups.SetBackupTargetRequest(target=target, recovery_key=recovery_key)
         with rpc_errors("set the backup target"):
-            return await self._connection.control.SetBackupTarget(request, timeout=_TARGET_TIMEOUT_S)
+            return await self._connection.control.SetBackupTarget(request, timeout=TARGET_TIMEOUT_S)
 
     async def remove_target(self) -> None:
         """Makes the cluster forget the target and the recovery key. The backups stay at the target.
@@ -63,7 +63,7 @@ class Backups:
         """Returns the backups that the target has of a volume, or without one of the state, oldest first."""
         request = backups.ListBackupsRequest(repository=repository_of(volume) if volume else STATE)
         with rpc_errors(f"list the backups of {volume or 'the state'}"):
-            response = await self._connection.control.ListBackups(request, timeout=_TARGET_TIMEOUT_S)
+            response = await self._connection.control.ListBackups(request, timeout=TARGET_TIMEOUT_S)
         for warning in response.warnings:
             self._connection.on_notice(Notice(f"warning: {warning}"))
         return list(response.backups)
@@ -101,7 +101,7 @@ class Backups:
         """
         request = backups.ResumeBackupsRequest(force=force)
         with rpc_errors("resume the backups"):
-            return (await self._connection.control.ResumeBackups(request, timeout=_TARGET_TIMEOUT_S)).was_paused
+            return (await self._connection.control.ResumeBackups(request, timeout=TARGET_TIMEOUT_S)).was_paused
 
     async def _follow(self, outputs: Any, on_progress: OnProgress, on_saved: OnSaved) -> builtins.list[SavedBackup]:
         saved = []

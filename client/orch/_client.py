@@ -92,6 +92,12 @@ class Client:
         """
         return Client(self._connection.with_metadata(((PAGE_KEY, "1"), *acting_as(user))))
 
+    def with_notices(self, on_notice: NoticeHandler) -> Client:
+        """Returns a client that gives the notices of its calls to another handler. It shares this one's connection."""
+        connection = self._connection.with_metadata(())
+        connection.on_notice = on_notice
+        return Client(connection)
+
 
 @asynccontextmanager
 async def connect(

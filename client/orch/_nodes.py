@@ -18,10 +18,17 @@ from orch._volume_transfers import results
 from orch_model.status.examination import Examination
 from orch_proto import defaults
 from orch_proto import specs_pb2 as specs
-from orch_proto.control_pb2 import PlanStackResponse, Spec, UpdateRequest, VolumeTransfer
+from orch_proto.control_pb2 import (
+    NodeRemovalPlan,
+    PlanStackResponse,
+    RemoveRequest,
+    Spec,
+    UpdateRequest,
+    VolumeTransfer,
+)
 from orch_proto.node_pb2 import TransferredVolume, UsageCall
 from orch_proto.objects_pb2 import Node, Task
-from orch_rpc.errors import FailedPrecondition
+from orch_rpc.errors import FailedPrecondition, rpc_errors
 from orch_support.clock import now_unix_ms
 
 
@@ -210,16 +217,26 @@ class Nodes(Objects[Node]):
 
         return await repeat_if_out_of_date(attempt)
 
-    async def remove(self, reference: str, *, force: bool = False, rejoin: bool = False) -> tuple[str, ...]:
+    async def remove(
+        self, reference: str, *, force: bool = False, rejoin: bool = False, if_down: bool = False
+    ) -> tuple[str, ...]:
         """Removes a node from the cluster, and returns the manager's warnings.
 
         With `rejoin`, the next host that joins under the node's name gets its labels, its policy and its volumes.
-        The join token for workers is then replaced.
+        The join token for workers is then replaced. With `if_down`, even `force` removes no node that is up.
 
         Raises:
             FailedPrecondition: the node is not down, is a manager or holds data that is needed, and `force` is not set.
         """
-        return tuple((await self._remove(await self._resolve_self(reference), force=force, rejoin=rejoin)).warnings)
+        response = await self._remove(await self._resolve_self(reference), force=force, rejoin=rejoin, if_down=if_down)
+        return tuple(response.warnings)
+
+    async def plan_removal(self, reference: str, *, force: bool = False, if_down: bool = False) -> NodeRemovalPlan:
+        """Returns the data that `remove` would lose and its other warnings, and raises its errors."""
+        reference = await self._resolve_self(reference)
+        request = RemoveRequest(kind=self._kind, reference=reference, force=force, if_down=if_down)
+        with rpc_errors(f"plan the removal of the node {reference}"):
+            return await self._connection.control.PlanNodeRemoval(request)
 
     async def examine_network(self) -> Examination:
         """Runs local checks on all reachable nodes, and probes the paths between them. This takes a few seconds.

@@ -181,9 +181,9 @@ class Services(Objects[Service]):
         return follow_progress(self._connection, "the rebalance", filters, goal, timeout_s=timeout_s)
 
     async def plan(
-        self, reference: str, action: Literal["restart", "rollback", "resume", "promote"], *, force: bool = False
+        self, reference: str, action: Literal["restart", "rollback", "resume", "promote", "run"], *, force: bool = False
     ) -> PlanStackResponse:
-        """Returns what one of these methods would change and where new tasks would run. It has the same errors."""
+        """Returns what such a method or `Jobs.run` would change and where new tasks would run, or raises its errors."""
         request = UpdateRequest(id=reference, force=force)
         setattr(request, action, True)
         return await self._plan(request, reference, APPLY_TIMEOUT_S)

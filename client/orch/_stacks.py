@@ -403,6 +403,12 @@ class Stacks(Objects[Stack]):
         """Ends a `stop`, which has the same arguments and errors. What was deployed meanwhile is released now."""
         return await self._hold(HoldStackRequest(name=name, services=services), wait=wait)
 
+    async def plan_hold(self, name: str, *, stop: bool) -> PlanStackResponse:
+        """Returns what the `stop` or the `start` of a whole stack would change."""
+        request = HoldStackRequest(name=name, stop=stop)
+        with rpc_errors(f"plan the {'stop' if stop else 'start'} of the stack {name}"):
+            return await self._connection.control.PlanHold(request, timeout=APPLY_TIMEOUT_S)
+
     def follow_hold(self, hold: StackHold, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields progress until stopped services have exited, or started ones have converged, as `wait` does."""
         goal = Goal(hold.services, hold.started_at_unix_ms)

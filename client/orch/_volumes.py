@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import BinaryIO, Final
 
+from orch._backups import TARGET_TIMEOUT_S
 from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
@@ -20,11 +21,19 @@ from orch_model.volumes.copies import keep_refusal, must_keep
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
 from orch_proto import node_pb2 as calls
 from orch_proto.backups_pb2 import BackupPolicy
-from orch_proto.control_pb2 import NodeResponse, VolumeTransfer
+from orch_proto.control_pb2 import NodeResponse, RestorePlan, TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, Unavailable, from_call_error
+from orch_rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    Unavailable,
+    from_call_error,
+    rpc_errors,
+)
 from orch_support.text import first_few
 
 #: The maximum number of tasks listed when a volume is in use.
@@ -281,6 +290,13 @@ class Volumes:
             kind=VolumeTransfer.KIND_RESTORE, name=name, target=node, at_unix_ms=at, new_name=new_name
         )
         return await results(self._connection, start, f"restore volume {name}", on_progress)
+
+    async def plan_restore(self, name: str, *, at: int = 0) -> RestorePlan:
+        """Returns what `restore` would do. Only that finds a damaged backup or a lack of disk space."""
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, at_unix_ms=at)
+        request = TransferVolumeRequest(start=start)
+        with rpc_errors(f"plan the restore of volume {name}"):
+            return await self._connection.control.PlanRestore(request, timeout=TARGET_TIMEOUT_S)
 
     async def _ask(self, call: calls.VolumeListCall, node: str) -> builtins.list[NodeResponse]:
         return await call_nodes(self._connection, NodeCall(volume_list=call), "list the volumes", node)

@@ -435,6 +435,21 @@ def plan_update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     return _planned(update(request, find))
 
 
+def plan_hold(request: control.HoldStackRequest, find: Finder) -> AuditAction:
+    """Describes the dry run of `hold_stack`."""
+    return _planned(hold_stack(request, find))
+
+
+def plan_removal(request: control.RemoveRequest, find: Finder) -> AuditAction:
+    """Describes the dry run of `remove`."""
+    return _planned(remove(request, find))
+
+
+def plan_restore(request: control.TransferVolumeRequest, find: Finder) -> AuditAction:
+    """Describes the dry run of `transfer_volume`."""
+    return _planned(transfer_volume(request, find))
+
+
 def report_refusal(request: control.ReportRefusalRequest, _find: Finder) -> AuditAction:
     """Describes a refusal in the client's own words."""
     return AuditAction(request.action or "report a refusal")

@@ -1689,6 +1689,7 @@ class RemoveRequest(_message.Message):
     CONTAINER_ONLY_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     REJOIN_FIELD_NUMBER: _builtins.int
+    IF_DOWN_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     reference: _builtins.str
     force: _builtins.bool
@@ -1698,6 +1699,8 @@ class RemoveRequest(_message.Message):
     """For a standalone container: wait until it is gone, and remove its anonymous volumes unless others use them."""
     rejoin: _builtins.bool
     """For a worker that is down: revoke its certificate, but keep the node until a host joins under its name."""
+    if_down: _builtins.bool
+    """For a node: refuse unless it is down, even with `force`."""
     def __init__(
         self,
         *,
@@ -1707,14 +1710,49 @@ class RemoveRequest(_message.Message):
         container_only: _builtins.bool = ...,
         volumes: _builtins.bool = ...,
         rejoin: _builtins.bool = ...,
+        if_down: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_only", b"container_only", "force", b"force", "kind", b"kind", "reference", b"reference", "rejoin", b"rejoin", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_only", b"container_only", "force", b"force", "if_down", b"if_down", "kind", b"kind", "reference", b"reference", "rejoin", b"rejoin", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RemoveRequest: _TypeAlias = RemoveRequest  # noqa: Y015
+
+@_typing.final
+class NodeRemovalPlan(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOSSES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    LOST_VOLUMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def losses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The warnings about data."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The other warnings."""
+
+    @_builtins.property
+    def lost_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes whose users would wait for a restore."""
+
+    def __init__(
+        self,
+        *,
+        losses: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        lost_volumes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["losses", b"losses", "lost_volumes", b"lost_volumes", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeRemovalPlan: _TypeAlias = NodeRemovalPlan  # noqa: Y015
 
 @_typing.final
 class RemoveResponse(_message.Message):
@@ -3672,6 +3710,44 @@ class VolumeTransfer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeTransfer: _TypeAlias = VolumeTransfer  # noqa: Y015
+
+@_typing.final
+class RestorePlan(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    BACKUP_TIMES_UNIX_MS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.TransferredVolume]:
+        """What the restore would report. The name in `kept_as` has the time of the plan instead of that of the restore."""
+
+    @_builtins.property
+    def stopped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services and containers whose tasks are stopped and started again."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def backup_times_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The times of the last backups that the request allows, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        volumes: _abc.Iterable[_node_pb2.TransferredVolume] | None = ...,
+        stopped: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        backup_times_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_times_unix_ms", b"backup_times_unix_ms", "stopped", b"stopped", "volumes", b"volumes", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestorePlan: _TypeAlias = RestorePlan  # noqa: Y015
 
 @_typing.final
 class TransferVolumeRequest(_message.Message):

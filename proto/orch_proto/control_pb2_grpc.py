@@ -71,6 +71,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.HoldStackResponse.FromString,
                 _registered_method=True)
+        self.PlanHold = channel.unary_unary(
+                '/orch.v1.Control/PlanHold',
+                request_serializer=orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/orch.v1.Control/Get',
                 request_serializer=orch__proto_dot_control__pb2.GetRequest.SerializeToString,
@@ -110,6 +115,11 @@ class ControlStub:
                 '/orch.v1.Control/PlanUpdate',
                 request_serializer=orch__proto_dot_control__pb2.UpdateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+                _registered_method=True)
+        self.PlanNodeRemoval = channel.unary_unary(
+                '/orch.v1.Control/PlanNodeRemoval',
+                request_serializer=orch__proto_dot_control__pb2.RemoveRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.NodeRemovalPlan.FromString,
                 _registered_method=True)
         self.Rebalance = channel.unary_unary(
                 '/orch.v1.Control/Rebalance',
@@ -276,6 +286,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_node__pb2.RelayOutput.FromString,
                 _registered_method=True)
+        self.PlanRestore = channel.unary_unary(
+                '/orch.v1.Control/PlanRestore',
+                request_serializer=orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.RestorePlan.FromString,
+                _registered_method=True)
 
 
 class ControlServicer:
@@ -329,6 +344,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PlanHold(self, request, context):
+        """Performs a dry run of HoldStack.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Get(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -374,6 +396,13 @@ class ControlServicer:
 
     def PlanUpdate(self, request, context):
         """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PlanNodeRemoval(self, request, context):
+        """Performs a dry run of the Remove of a node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -601,6 +630,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PlanRestore(self, request, context):
+        """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ControlServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -638,6 +674,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.HoldStack,
                     request_deserializer=orch__proto_dot_control__pb2.HoldStackRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.HoldStackResponse.SerializeToString,
+            ),
+            'PlanHold': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanHold,
+                    request_deserializer=orch__proto_dot_control__pb2.HoldStackRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.PlanStackResponse.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
                     servicer.Get,
@@ -678,6 +719,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PlanUpdate,
                     request_deserializer=orch__proto_dot_control__pb2.UpdateRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'PlanNodeRemoval': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanNodeRemoval,
+                    request_deserializer=orch__proto_dot_control__pb2.RemoveRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.NodeRemovalPlan.SerializeToString,
             ),
             'Rebalance': grpc.unary_unary_rpc_method_handler(
                     servicer.Rebalance,
@@ -843,6 +889,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.TransferVolume,
                     request_deserializer=orch__proto_dot_control__pb2.TransferVolumeRequest.FromString,
                     response_serializer=orch__proto_dot_node__pb2.RelayOutput.SerializeToString,
+            ),
+            'PlanRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanRestore,
+                    request_deserializer=orch__proto_dot_control__pb2.TransferVolumeRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.RestorePlan.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1034,6 +1085,33 @@ class Control:
             '/orch.v1.Control/HoldStack',
             orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
             orch__proto_dot_control__pb2.HoldStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanHold(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/PlanHold',
+            orch__proto_dot_control__pb2.HoldStackRequest.SerializeToString,
+            orch__proto_dot_control__pb2.PlanStackResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1250,6 +1328,33 @@ class Control:
             '/orch.v1.Control/PlanUpdate',
             orch__proto_dot_control__pb2.UpdateRequest.SerializeToString,
             orch__proto_dot_control__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanNodeRemoval(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/PlanNodeRemoval',
+            orch__proto_dot_control__pb2.RemoveRequest.SerializeToString,
+            orch__proto_dot_control__pb2.NodeRemovalPlan.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2141,6 +2246,33 @@ class Control:
             '/orch.v1.Control/TransferVolume',
             orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
             orch__proto_dot_node__pb2.RelayOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/PlanRestore',
+            orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
+            orch__proto_dot_control__pb2.RestorePlan.FromString,
             options,
             channel_credentials,
             insecure,

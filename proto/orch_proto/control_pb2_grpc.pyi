@@ -50,6 +50,8 @@ class ControlStub:
     """Deletes one of them after the stack's removal, unless it must be kept by now."""
     HoldStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]
     """Stops a stack or some of its services for maintenance, or starts them again."""
+    PlanHold: _grpc.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.PlanStackResponse]
+    """Performs a dry run of HoldStack."""
     Get: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]
     List: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]
     Create: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateRequest, _control_pb2.CreateResponse]
@@ -60,6 +62,8 @@ class ControlStub:
     """Performs a dry run of ScaleServices."""
     PlanUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]
     """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+    PlanNodeRemoval: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]
+    """Performs a dry run of the Remove of a node."""
     Rebalance: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]
     """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
     SetTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]
@@ -118,6 +122,8 @@ class ControlStub:
     """Relays an image operation, such as load, import or build, and its data to a node."""
     TransferVolume: _grpc.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]
     """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
+    PlanRestore: _grpc.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.RestorePlan]
+    """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space."""
 
 @_typing.type_check_only
 class ControlAsyncStub(ControlStub):
@@ -135,6 +141,8 @@ class ControlAsyncStub(ControlStub):
     """Deletes one of them after the stack's removal, unless it must be kept by now."""
     HoldStack: _aio.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.HoldStackResponse]  # type: ignore[assignment]
     """Stops a stack or some of its services for maintenance, or starts them again."""
+    PlanHold: _aio.UnaryUnaryMultiCallable[_control_pb2.HoldStackRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
+    """Performs a dry run of HoldStack."""
     Get: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.GetResponse]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListResponse]  # type: ignore[assignment]
     Create: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateRequest, _control_pb2.CreateResponse]  # type: ignore[assignment]
@@ -145,6 +153,8 @@ class ControlAsyncStub(ControlStub):
     """Performs a dry run of ScaleServices."""
     PlanUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
     """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+    PlanNodeRemoval: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]  # type: ignore[assignment]
+    """Performs a dry run of the Remove of a node."""
     Rebalance: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]  # type: ignore[assignment]
     """Queues the moves that even out replicas. While earlier ones are unfinished, it only returns those."""
     SetTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
@@ -203,6 +213,8 @@ class ControlAsyncStub(ControlStub):
     """Relays an image operation, such as load, import or build, and its data to a node."""
     TransferVolume: _aio.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
     """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
+    PlanRestore: _aio.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.RestorePlan]  # type: ignore[assignment]
+    """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space."""
 
 class ControlServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -261,6 +273,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Stops a stack or some of its services for maintenance, or starts them again."""
 
     @_abc_1.abstractmethod
+    def PlanHold(
+        self,
+        request: _control_pb2.HoldStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
+        """Performs a dry run of HoldStack."""
+
+    @_abc_1.abstractmethod
     def Get(
         self,
         request: _control_pb2.GetRequest,
@@ -317,6 +337,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
         """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+
+    @_abc_1.abstractmethod
+    def PlanNodeRemoval(
+        self,
+        request: _control_pb2.RemoveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.NodeRemovalPlan, _abc.Awaitable[_control_pb2.NodeRemovalPlan]]:
+        """Performs a dry run of the Remove of a node."""
 
     @_abc_1.abstractmethod
     def Rebalance(
@@ -573,5 +601,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
         """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
+
+    @_abc_1.abstractmethod
+    def PlanRestore(
+        self,
+        request: _control_pb2.TransferVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RestorePlan, _abc.Awaitable[_control_pb2.RestorePlan]]:
+        """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space."""
 
 def add_ControlServicer_to_server(servicer: ControlServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -40,7 +40,10 @@ secrets:
   key: {environment: SECRET}
 """
 SECRET = "content-of-the-secret"
-ACTIONS = re.compile("Scale|Restart|Roll back|Pause|Resume|Remove|Shell|Drain|Promote|Demote|Activate|[Dd]eploy|plan")
+ACTIONS = re.compile(
+    "Scale|Restart|Roll back|Pause|Resume|Remove|Shell|Drain|Promote|Demote|Activate|[Dd]eploy|plan"
+    "|^Stop|^Start|Restore|Run now"
+)
 #: Makes calls, and returns what arrives. Some never end, so a call is also over when nothing more is to be expected.
 MAKE_CALL = """async ([name, args, isEndless]) => {
   const { stream } = await import("./socket.js");
@@ -79,10 +82,12 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         for name in services
         for action in ("scale", "restart", "rollback-service", "pause", "resume", "promote-canary", "force-canary")
     ]
+    changes += [{"action": "run-job", "name": name} for name in services]
+    changes += [{"action": "restore-volume", "name": mount.source} for mount in service.spec.task.container.mounts]
     changes += [
         {"action": action, "name": name, "version": 1}
         for name in stacks
-        for action in ("rollback-stack", "remove-stack")
+        for action in ("rollback-stack", "remove-stack", "stop-stack", "start-stack")
     ]
     changes += [{"action": "deploy", "name": stack, "text": "services: {web: {image: 'test:1'}}"}]
     changes += [
@@ -108,6 +113,7 @@ def requests(playground: Playground, stack: str) -> Iterator[tuple[str, dict[str
         "usage.tasks": [{"id": service.id}],
         "usage.chart": [{"kind": kind, "id": name, "hours": 1} for kind, name in objects],
         "volumes": [{}, {"node": "node-1"}],
+        "volumes.backups": [{}],
         "volumes.sizes": [{}, {"node": "node-1"}],
     }
     assert arguments.keys() == ROUTES.keys(), "every call of the page belongs in this table"
@@ -180,7 +186,7 @@ def test_a_limited_user_reaches_no_other_stack_through_the_socket(sign_in: SignI
     for name, arguments in requests(shared, "shopping"):
         if name == "act":
             (preview,) = make_call(admin, "preview", arguments)["answers"] or [{"seen": "", "risks": []}]
-            arguments |= {"seen": preview["seen"], "accepted": preview["risks"]}
+            arguments |= {"seen": preview["seen"], "accepted": preview["risks"], "terms": preview.get("terms", "")}
         outcome = make_call(tab, name, arguments)
         assert not [word for word in hidden if word in str(outcome) and word not in str(arguments)], (name, outcome)
         assert outcome["error"] != "Internal", (name, arguments)

@@ -64,13 +64,13 @@ def shop(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> Itera
 
 @pytest.mark.promise
 def test_each_decision_has_its_reason_in_events_explain_and_the_page(shop: Playground, sign_in: SignIn) -> None:
-    """The page also has the settings behind them, and says that a restart of a job is a run."""
+    """The page also has the settings behind them, and can run a scheduled job at once."""
     tab = sign_in(shop)
     tab.go("services/shop_backup")
     expect(tab.text("-02-29 02:00 UTC")).to_contain_text("Next run at")
-    tab.role("button", "Restart").click()
+    tab.role("button", "Run now").click()
     expect(tab.role("dialog")).to_contain_text("A run starts now")
-    tab.confirm("Restart")
+    tab.confirm("Run now")
     expect(tab.text("disk full")).to_be_visible()
 
     shop.playground("add")

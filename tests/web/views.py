@@ -103,6 +103,8 @@ VIEWS: Final = (
     View("dialog-rollback-service", "services/billing_worker", _dialog("Roll back")),
     View("dialog-rollback-stack", "stacks/billing", _dialog("Roll back")),
     View("dialog-remove-stack", "stacks/shop", _dialog("Remove")),
+    View("dialog-stop-stack", "stacks/shop", _dialog("Stop")),
+    View("dialog-remove-node", "nodes/node-5", _dialog("Remove")),
     View("dialog-drain", "nodes/node-4", _dialog("Drain")),
     View("dialog-promote", "nodes/node-4", _dialog("Promote")),
     View("dialog-shell", "services/shop_db", _dialog("Shell")),

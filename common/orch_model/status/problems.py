@@ -157,8 +157,18 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         cause = node_problems(node)
         advice = "Its tasks keep running. Look at orchd's log on that host. If a disk is full, see what uses it."
         command = f"orch system df --node {quote(name)}"
+    repair = Repair(RepairKind.REMOVE_NODE, node.id) if is_down else None
     return ClusterProblem(
-        f"node/{node.id}", severity, "node", name, summary, cause, advice, command, since_unix_ms=since_ms
+        f"node/{node.id}",
+        severity,
+        "node",
+        name,
+        summary,
+        cause,
+        advice,
+        command,
+        since_unix_ms=since_ms,
+        repair=repair,
     )
 
 
@@ -333,6 +343,7 @@ def _lost_volume(copy: VolumeCopy, stack: str | None) -> ClusterProblem:
         f"its data was on {copy.node_name}, which was removed from the cluster",
         f"{effect} until you {loss_advice(quote(copy.volume))}.",
         "orch volume ls",
+        repair=Repair(RepairKind.RESTORE_VOLUME, copy.volume),
         since_unix_ms=copy.meta.updated_at_unix_ms,
         stack=stack or "",
     )

@@ -36,7 +36,7 @@ from orch_model.services.vacancies import has_finished_its_work, is_unplaced, no
 from orch_model.services.verdict import last_exit
 from orch_model.status import service_wording
 from orch_model.status.job_problems import run_finding
-from orch_model.status.problem import ClusterProblem, ProblemKind, Severity, duration
+from orch_model.status.problem import ClusterProblem, ProblemKind, Repair, RepairKind, Severity, duration
 from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
@@ -85,6 +85,7 @@ def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             cause=f"orch stack stop holds {first_few(names, _NAMED_SERVICES)}",
             advice=f"When the maintenance is over, run `orch stack start {quote(stack)}`.",
             command=f"orch stack services {quote(stack)}",
+            repair=Repair(RepairKind.START_STACK, stack),
             since_unix_ms=min(service.stopped_since_unix_ms for service in services),
             stack=stack,
         )

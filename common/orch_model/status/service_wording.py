@@ -194,7 +194,8 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
     volumes = [each.volume for each in refusals if each.volume]
     if any(each.filter == "lost" for each in refusals):
         advice = f"It starts when you {loss_advice(quote(volumes[0]))}."
-        finding = Finding("volume", "is waiting for its data", cause, advice)
+        repair = Repair(RepairKind.RESTORE_VOLUME, volumes[0])
+        finding = Finding("volume", "is waiting for its data", cause, advice, repair=repair)
         lost = (copy for copy in snapshot.info.left_behind_volumes if copy.node_id in refusals[0].node_ids)
         caused_by = next((f"volume/{copy.id}" for copy in lost if copy.volume == volumes[0]), "")
     elif volumes:
@@ -217,9 +218,11 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
             "If you have no backup, "
             f"`orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
         )
+        repair = Repair(RepairKind.RESTORE_VOLUME, volume)
     else:
         advice = f"Let that node take the task, or move the data with `orch volume move {quote(volume)} NODE`."
-    return Finding("volume", "is waiting for its data", cause, advice)
+        repair = None
+    return Finding("volume", "is waiting for its data", cause, advice, repair=repair)
 
 
 def _without_node(task: Task, cause: str) -> Finding:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
 import shlex
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -14,9 +12,12 @@ from google.protobuf.json_format import MessageToDict
 
 from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole, repeat_if_out_of_date
 from orch_docker.documents import Json
-from orch_gateway.web import stack_files
+from orch_gateway.web import repairs, stack_files
 from orch_gateway.web.calls import Call, Route
+from orch_gateway.web.proposals import Proposal, Target, flags
+from orch_gateway.web.restores import RunningRestore
 from orch_model.enums import enum_word
+from orch_model.services.canary import promotion_refusal
 from orch_model.services.releases import version_has_run
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import (
@@ -27,97 +28,77 @@ from orch_proto.control_pb2 import (
     ObjectChange,
     PlanStackResponse,
 )
-from orch_proto.objects_pb2 import Node, Service, Stack
+from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, ObjectKind
+from orch_support.text import counted
 
 
 class Changed(FailedPrecondition):
     """Raised when an object has changed since the preview."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Target:
-    """The object of an action, as it is now."""
-
-    name: str
-    item: Any
-    #: What the user sees of it. The manager's own writes, such as a status, do not change this.
-    spec: Any
-    version: int = 0
-
-    @property
-    def state(self) -> str:
-        """A token that the page sends back, to prove that it has seen the object as it is now."""
-        digest = hashlib.sha256(self.item.id.encode() + self.spec.SerializeToString(deterministic=True))
-        return f"{self.version}:{digest.hexdigest()[:16]}"
-
-    def has_version_of(self, state: str) -> bool:
-        """Returns whether an earlier `state` was that of the same version."""
-        return state.startswith(f"{self.version}:")
-
-
-@dataclass(frozen=True, slots=True)
-class _Proposal:
-    #: The arguments of the equivalent `orch` command.
-    command: list[str]
-    plan: PlanStackResponse
-    #: Makes the change, unless the object has been written to since it was read. Returns warnings, or what has them.
-    run: Callable[[], Awaitable[Any]]
-    #: What the user must accept explicitly.
-    risks: Sequence[str] = ()
-    details: Json = field(default_factory=dict)
-
-
-async def _service(call: Call) -> _Target:
+async def _service(call: Call) -> Target:
     service = await call.client.services.get(call.text("name"))
-    return _Target(service.spec.annotations.name, service, service.spec)
+    return Target(service.spec.annotations.name, service, service.spec)
 
 
-async def _node(call: Call) -> _Target:
+async def _node(call: Call) -> Target:
     node = await call.client.nodes.get(call.text("name"))
-    return _Target(node.description.hostname or node.id, node, node.spec)
+    return Target(node.description.hostname or node.id, node, node.spec)
 
 
-async def _stack(call: Call) -> _Target:
+async def _stack(call: Call) -> Target:
     stack = await call.client.stacks.get(call.text("name"))
     spec = await stack_files.running_spec(call.client, stack)
-    return _Target(stack.annotations.name, stack, spec, stack.current.number)
+    return Target(stack.annotations.name, stack, spec, stack.current.number)
 
 
-async def _stack_or_new(call: Call) -> _Target:
+async def _stack_or_new(call: Call) -> Target:
     if not (name := call.text("name")):
         raise InvalidArgument("cannot deploy the stack", "it has no name", "enter one")
     with suppress(NotFound):
         target = await _stack(call)
         if target.name == name:  # and not the start of an ID
             return target
-    return _Target(name, Stack(), specs.StackSpec(name=name))
+    return Target(name, Stack(), specs.StackSpec(name=name))
 
 
-async def _scale(call: Call, target: _Target) -> _Proposal:
+async def _scale(call: Call, target: Target) -> Proposal:
     services = call.client.services
     replicas = call.integer("replicas")
     plan = await services.plan_scale(target.name, replicas)
     command = ["service", "scale", f"{target.name}={replicas}"]
-    return _Proposal(command, plan, partial(services.scale, target.item, replicas))
+    return Proposal(command, plan, partial(services.scale, target.item, replicas))
 
 
-async def _update(
-    verb: Literal["restart", "rollback", "pause", "resume", "promote"], call: Call, target: _Target
-) -> _Proposal:
+async def _update(verb: Literal["restart", "rollback", "pause", "resume"], call: Call, target: Target) -> Proposal:
     # A pause holds back exactly what resuming would go on with.
     plan = await call.client.services.plan(target.name, "resume" if verb == "pause" else verb)
-    return _Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
+    return Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
 
 
-async def _force_canary(call: Call, target: _Target) -> _Proposal:
+async def _run_job(call: Call, target: Target) -> Proposal:
+    plan = await call.client.services.plan(target.name, "run")
+    return Proposal(["job", "run", target.name], plan, partial(call.client.jobs.run, target.item.id))
+
+
+async def _promote_canary(call: Call, target: Target, *, force: bool) -> Proposal:
     services = call.client.services
-    plan = await services.plan(target.name, "promote", force=True)
-    command = ["service", "promote", "--force", target.name]
-    return _Proposal(command, plan, partial(services.promote, target.item, force=True))
+    service = target.item
+    plan = await services.plan(target.name, "promote", force=force)
+    if refusal := promotion_refusal(service):
+        plan.warnings.append(refusal)
+    # Too few requests, or too few errors, give no verdict. The user must still know of them.
+    for route in await call.client.routes.traffic(service.id):
+        canary = route.versions.get(service.spec_version)
+        if canary is not None and canary.errors:
+            share = f"{canary.errors} of {counted(canary.requests, 'request')}"
+            plan.warnings.append(f"the canary has failed {share} to {route.host}{route.path}")
+    command = ["service", "promote", *flags(force=force), target.name]
+    return Proposal(command, plan, partial(services.promote, service, force=force))
 
 
-async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _Target) -> _Proposal:
+async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: Target) -> Proposal:
     nodes = call.client.nodes
     spec = specs.NodeSpec()
     spec.CopyFrom(target.spec)
@@ -133,11 +114,11 @@ async def _change_node(words: str, change: specs.NodeSpec, call: Call, target: _
         force = True
     risks = list(plan.warnings) if is_drain else []  # the data that stays behind, and the jobs that are stopped
     del plan.warnings[: len(risks)]
-    command = ["node", *words.split(), *_flags(force=force), target.name]
-    return _Proposal(command, plan, partial(nodes.update, target.item, spec, force=force), risks)
+    command = ["node", *words.split(), *flags(force=force), target.name]
+    return Proposal(command, plan, partial(nodes.update, target.item, spec, force=force), risks)
 
 
-async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
+async def _roll_back_stack(call: Call, target: Target) -> Proposal:
     stacks = call.client.stacks
     number = call.integer("version")
     keep = call.flag("keepSecrets")
@@ -145,14 +126,14 @@ async def _roll_back_stack(call: Call, target: _Target) -> _Proposal:
     force = any(version.number == number and not version_has_run(version) for version in versions)
     plan = await stacks.plan_rollback(target.name, to=number, force=force, keep_secrets=keep)
     number = plan.restored_version
-    flags = _flags(keep_secrets=keep, force=force, grant=bool(_risky(plan)))
-    command = ["stack", "rollback", target.name, "--to", str(number), *flags]
+    options = flags(keep_secrets=keep, force=force, grant=bool(_risky(plan)))
+    command = ["stack", "rollback", target.name, "--to", str(number), *options]
     run = partial(stacks.rollback, target.name, to=number, force=force, keep_secrets=keep, if_version=target.version)
     risks = [f"version {number} never ran"] if force else []
-    return _Proposal(command, plan, run, risks + _risky(plan), {"version": number})
+    return Proposal(command, plan, run, risks + _risky(plan), {"version": number})
 
 
-async def _deploy(call: Call, target: _Target) -> _Proposal:
+async def _deploy(call: Call, target: Target) -> Proposal:
     stacks = call.client.stacks
     prune = call.flag("prune")
     loaded = await stack_files.load(call.principal.name, target.spec, call.text("text"))
@@ -160,7 +141,7 @@ async def _deploy(call: Call, target: _Target) -> _Proposal:
     plan.warnings.extend(map(str, loaded.warnings))
     risks = _risky(plan)
     command = ["deploy", f"{target.name}.yml", "--stack", target.name, "--resolve-image", "changed"]
-    command += _flags(prune=prune, grant=bool(risks))
+    command += flags(prune=prune, grant=bool(risks))
     if target.item.id and target.state != call.text("opened"):
         opened = call.text("opened")
         what = "since you opened the file" if opened else "of a stack with this name"
@@ -173,18 +154,14 @@ async def _deploy(call: Call, target: _Target) -> _Proposal:
         if_version=target.version,
         confirm=lambda grants: all(grant in plan.grants for grant in grants),
     )
-    return _Proposal(command, plan, run, risks, {"kept": [*loaded.spec.kept_secrets, *loaded.spec.kept_configs]})
+    return Proposal(command, plan, run, risks, {"kept": [*loaded.spec.kept_secrets, *loaded.spec.kept_configs]})
 
 
-async def _remove_stack(call: Call, target: _Target) -> _Proposal:
+async def _remove_stack(call: Call, target: Target) -> Proposal:
     plan = PlanStackResponse()
     for service in target.spec.services:
         plan.changes.add(change=CHANGE_KIND_REMOVE, kind=OBJECT_KIND_SERVICE, name=service.annotations.name)
-    return _Proposal(["stack", "rm", target.name], plan, partial(call.client.stacks.remove, target.name, wait=False))
-
-
-def _flags(**flags: bool) -> list[str]:
-    return [f"--{name.replace('_', '-')}" for name, is_set in flags.items() if is_set]
+    return Proposal(["stack", "rm", target.name], plan, partial(call.client.stacks.remove, target.name, wait=False))
 
 
 def _granted(grant: Grant) -> str:
@@ -201,14 +178,19 @@ def _on_node(words: str, **change: Any) -> tuple[Any, Any]:
 
 
 #: For each action, how its object is read and how it is proposed.
-_ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[_Target]], Callable[..., Awaitable[_Proposal]]]]] = {
+_ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[Target]], Callable[..., Awaitable[Proposal]]]]] = {
     "scale": (_service, _scale),
     "restart": (_service, partial(_update, "restart")),
     "rollback-service": (_service, partial(_update, "rollback")),
     "pause": (_service, partial(_update, "pause")),
     "resume": (_service, partial(_update, "resume")),
-    "promote-canary": (_service, partial(_update, "promote")),
-    "force-canary": (_service, _force_canary),
+    "promote-canary": (_service, partial(_promote_canary, force=False)),
+    "force-canary": (_service, partial(_promote_canary, force=True)),
+    "run-job": (_service, _run_job),
+    "restore-volume": (repairs.read_volume, repairs.restore_volume),
+    "remove-node": (_node, repairs.remove_node),
+    "stop-stack": (_stack, partial(repairs.hold_stack, stop=True)),
+    "start-stack": (_stack, partial(repairs.hold_stack, stop=False)),
     "rollback-stack": (_stack, _roll_back_stack),
     "remove-stack": (_stack, _remove_stack),
     "deploy": (_stack_or_new, _deploy),
@@ -220,19 +202,19 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[_Target]], Callabl
 }
 
 
-async def _last_change(call: Call, target: _Target, seen: str) -> str:
+async def _last_change(call: Call, target: Target, seen: str) -> str:
     """Says who changed an object last."""
     item = target.item
     if isinstance(item, Stack) and target.version and not target.has_version_of(seen):
         return f"{item.current.author} deployed version {target.version}"
-    scope = {Stack: "stack", Service: "service", Node: "id"}[type(item)]
+    scope = {Stack: "stack", Service: "service"}.get(type(item), "id")
     where: dict[str, Any] = {scope: item.id or target.name}
     events = call.client.cluster.events(last=100, follow=False, **where)
     authors = [event.author async for event in events if event.author]
     return f"{authors[-1] if authors else 'somebody'} changed {target.name}"
 
 
-async def _propose(call: Call, *, seen: str | None = None) -> tuple[_Target, _Proposal]:
+async def _propose(call: Call, *, seen: str | None = None) -> tuple[Target, Proposal]:
     if (action := _ACTIONS.get(call.text("action"))) is None:
         raise InvalidArgument("invalid request", "the action is not known", "reload the page")
     read, propose = action
@@ -261,6 +243,7 @@ async def _preview(call: Call) -> AsyncGenerator[Json]:
     plan = proposal.plan
     yield {
         "seen": target.state,
+        "terms": proposal.digest,
         "command": shlex.join(["orch", *proposal.command]),
         "changes": _changes(plan.changes),
         "placements": [MessageToDict(placement) for placement in plan.placements],
@@ -272,15 +255,22 @@ async def _preview(call: Call) -> AsyncGenerator[Json]:
 
 
 async def _act(call: Call) -> AsyncGenerator[Json]:
-    async def attempt() -> list[str]:
+    async def attempt() -> tuple[Proposal, Any]:
         _, proposal = await _propose(call, seen=call.text("seen"))
         # The user has accepted these very sentences, so a risk that now reads differently needs a new preview.
         if new := [risk for risk in proposal.risks if risk not in call.texts("accepted")]:
             raise Changed("nothing was changed", f"you have not accepted that {new[0]}", "look at the new preview")
-        warnings = getattr(await proposal.run(), "warnings", ())
-        return [text for text in warnings if text not in proposal.plan.warnings and text not in proposal.risks]
+        if proposal.digest != call.text("terms"):
+            raise Changed("nothing was changed", "the plan has changed since this preview", "look at the new preview")
+        return proposal, await proposal.run()
 
-    yield {"warnings": await repeat_if_out_of_date(attempt)}
+    proposal, result = await repeat_if_out_of_date(attempt)
+    if isinstance(result, RunningRestore):
+        async with aclosing(result.follow()) as updates:
+            async for update in updates:
+                yield update
+    shown = {*proposal.plan.warnings, *proposal.risks}
+    yield {"warnings": [text for text in getattr(result, "warnings", ()) if text not in shown]}
 
 
 async def _stack_file(call: Call) -> AsyncGenerator[Json]:

@@ -18,6 +18,7 @@ from aiohttp import WSCloseCode, web
 from aiohttp.typedefs import Handler
 
 from orch import InvalidArgument, OrchError, ResourceExhausted, Unauthenticated
+from orch_gateway.web import restores
 from orch_gateway.web.certificate import PageCertificate
 from orch_gateway.web.connection import PageConnection
 from orch_gateway.web.feed import Feeds
@@ -72,6 +73,7 @@ class PageServer:
         finally:
             checking.cancel()
             await self._runner.cleanup()
+            await restores.cancel_all()
 
     async def serve(self, client: socket.socket, *, is_tls: bool = False) -> None:
         """Serves a connection until it closes or the task is cancelled. Raises `OrchError` without a certificate."""

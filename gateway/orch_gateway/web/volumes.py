@@ -15,16 +15,18 @@ from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import copy_state
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, VOLUME_COPY_STATE_CURRENT, VOLUME_COPY_STATE_LOST
 
 
 def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
+    is_needed = volume.state in (VOLUME_COPY_STATE_CURRENT, VOLUME_COPY_STATE_LOST)
     return {
         "name": volume.name,
         "node": volume.node_hostname or volume.node_id,
         "state": "unreachable" if is_unreachable else copy_state(volume),
         "users": list(volume.users or volume.used_by),
         "backup": volume.last_backup_unix_ms,
+        "canRestore": is_needed and bool(volume.last_backup_unix_ms) and not volume.is_held,
         "damage": volume.damage,
         "type": volume.options.get("type", ""),
         "size": volume.size_bytes if volume.HasField("size_bytes") and not volume.options else None,

@@ -120,6 +120,11 @@ def _stopped_runs(reader: StoreReader, node: Node) -> Iterator[str]:
             yield f"{stop}; its task starts again on another node" if task.slot else stop
 
 
+def lost_volumes(reader: StoreReader, node: Node) -> set[str]:
+    """Returns the volumes that would be lost by removing a node."""
+    return {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if is_lost_with_node(reader, copy)}
+
+
 def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: bool, rejoin: bool) -> list[str]:
     """Returns warnings about the data that would be lost by removing a node. With `rejoin`, its volumes are not.
 
@@ -127,7 +132,7 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
         FailedPrecondition: services or containers depend on that data and `force` is not set.
     """
     copies = [] if rejoin else [copy for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT]
-    lost = {copy.volume for copy in copies if is_lost_with_node(reader, copy)}
+    lost = set() if rejoin else lost_volumes(reader, node)
     dependents = _cut_off(reader, node, for_good=True) if copies else {}
     if dependents and not force:
         advice = (

@@ -15,6 +15,7 @@ from orch_manager.state.node_names import check_node_name, set_node_message
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.converter import check_manager_version
+from orch_proto.control_pb2 import RemoveRequest
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -72,28 +73,38 @@ class NodeRules:
         advice = [*self._roles.advice(reader), *self._roles.certificate_advice(is_promoted=is_promoted)]
         return advice if is_promoted else [*advice, FORMER_MANAGER_ADVICE]
 
-    async def remove_from_raft(self, reader: StoreReader, node: Node, what: str, *, force: bool) -> None:
+    def check_removal(self, reader: StoreReader, node: Node, request: RemoveRequest, what: str) -> None:
+        """Raises `FailedPrecondition` if a node's state, its role or the quorum forbids its removal."""
+        check_still_down(node, request, what)
+        if reason := removal_problem(node, force=request.force):
+            raise FailedPrecondition(what, *reason)
+        member = self._roles.member_of(node.id)
+        if member is not None and member.is_leader:
+            raise FailedPrecondition(what, "it is the leader", f"demote it first: orch node demote {node.id}")
+        if refusal := self._roles.removal_problem(reader, node.id):
+            raise FailedPrecondition(what, refusal, _QUORUM_ADVICE)
+
+    async def remove_from_raft(self, reader: StoreReader, node: Node, request: RemoveRequest, what: str) -> None:
         """Removes a node from Raft, if it is a member, before the node itself is removed.
 
         Raises:
             FailedPrecondition: the node cannot be removed now.
         """
-        reason = removal_problem(node, force=force)
-        if reason:
-            raise FailedPrecondition(what, *reason)
         async with self._changes.lock:
+            self.check_removal(reader, reader.get(Node, node.id) or node, request, what)
             member = self._roles.member_of(node.id)
             if member is None:
                 return
-            if member.is_leader:
-                raise FailedPrecondition(what, "it is the leader", f"demote it first: orch node demote {node.id}")
-            refusal = self._roles.removal_problem(reader, node.id)
-            if refusal:
-                raise FailedPrecondition(what, refusal, _QUORUM_ADVICE)
             try:
                 await self._changes.apply(MembershipAction.REMOVE, member.member)
             except MembershipError as error:
                 raise FailedPrecondition(what, str(error), "try again") from error
+
+
+def check_still_down(node: Node, request: RemoveRequest, what: str) -> None:
+    """Raises `FailedPrecondition` if a removal is meant for a dead node, and the node is up."""
+    if request.if_down and task_states.node_is_up(node):
+        raise FailedPrecondition(what, "it is not down", "if it has come back, it needs no repair")
 
 
 def keep_for_rejoin(transaction: Transaction, node: Node, what: str) -> None:

@@ -20,8 +20,8 @@ from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.admission.standalone import is_starting, model_of
 from orch_manager.api.logins import check_logins
-from orch_manager.api.node_data import apply_availability, check_node_removal
-from orch_manager.api.nodes import NEW_TOKEN_WARNING, NodeRules, keep_for_rejoin, removal_problem
+from orch_manager.api.node_data import apply_availability, check_node_removal, lost_volumes
+from orch_manager.api.nodes import NEW_TOKEN_WARNING, NodeRules, check_still_down, keep_for_rejoin, removal_problem
 from orch_manager.api.object_checks import (
     check_name_is_free,
     check_spec,
@@ -49,6 +49,7 @@ from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
+from orch_manager.members.roles import should_be_manager
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pauses import with_update_paused, with_update_running
 from orch_manager.releases.pod_versions import Member, join_pod, rollbacks_of_mates
@@ -62,12 +63,13 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
-from orch_manager.store.transaction import Transaction
+from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.images.image_mounts import all_images
 from orch_model.services.modes import is_standalone
 from orch_model.services.update_verbs import UpdateVerb
 from orch_proto.control_pb2 import (
     CreateRequest,
+    NodeRemovalPlan,
     PlanStackResponse,
     RemoveRequest,
     ScaleServicesRequest,
@@ -91,7 +93,13 @@ _KINDS: Final[dict[str, Kind]] = {
     "cluster": Cluster,
 }
 _USER_CREATABLE: Final = frozenset(_KINDS) - {"cluster", "node"}
-_PLANNED_SERVICE_VERBS: Final = (UpdateVerb.RESTART, UpdateVerb.ROLLBACK, UpdateVerb.RESUME, UpdateVerb.PROMOTE)
+_PLANNED_SERVICE_VERBS: Final = (
+    UpdateVerb.RESTART,
+    UpdateVerb.ROLLBACK,
+    UpdateVerb.RESUME,
+    UpdateVerb.PROMOTE,
+    UpdateVerb.RUN,
+)
 
 
 @dataclass(slots=True)
@@ -483,7 +491,8 @@ class ObjectApi:
         """Returns what `update` would change and where the new tasks would run. It raises the same errors."""
         update = self._read_update(request)
         if not isinstance(update.current, Node) and update.verb not in _PLANNED_SERVICE_VERBS:
-            raise InvalidArgument(update.what, "only a restart, rollback, resume, promotion or node change has a plan")
+            why = "only a run, restart, rollback, resume, promotion or node change has a plan"
+            raise InvalidArgument(update.what, why)
         await self._prepare_update(update)
 
         def write(transaction: Transaction) -> list[str]:
@@ -496,6 +505,21 @@ class ObjectApi:
             return await plan_write(self._store, rechecked(request, write), self._clock.unix_ms())
 
     # ---- remove --------------------------------------------------------------------------------------
+
+    def plan_node_removal(self, request: RemoveRequest) -> NodeRemovalPlan:
+        """Returns the warnings of `remove` for a node, and raises its errors."""
+        if kind_of(request.kind) is not Node or request.rejoin:
+            raise InvalidArgument("cannot plan the removal", "only the removal of a node for good has a plan")
+        node = resolve(self._store, Node, request.reference)
+        what = f"cannot remove node {node.description.hostname or node.id}"
+        self._nodes.check_removal(self._store, node, request, what)
+        after = Transaction(PendingState(self._store), self._clock.unix_ms())
+        after.delete(Node, node.id)
+        return NodeRemovalPlan(
+            losses=check_node_removal(self._store, node, what, force=request.force, rejoin=False),
+            warnings=self._nodes.warnings(after, node, None),
+            lost_volumes=sorted(lost_volumes(self._store, node)),
+        )
 
     async def remove(self, request: RemoveRequest) -> tuple[str, str, list[str]]:
         """Removes an object or marks it for removal. Returns its ID, its name and any warnings.
@@ -516,6 +540,8 @@ class ObjectApi:
             if isinstance(item, Node) and request.rejoin:
                 keep_for_rejoin(transaction, item, what)
                 return item.id, name_of(item)
+            if isinstance(item, Node) and not should_be_manager(item):  # a manager has left Raft by now
+                check_still_down(item, request, what)
             reason = removal_obstacle(transaction, item, force=request.force)
             if reason:
                 raise FailedPrecondition(what, reason, "remove its users first")
@@ -541,7 +567,7 @@ class ObjectApi:
                 warnings.append(NEW_TOKEN_WARNING)
         with translate_errors(what):
             if node is not None and not request.rejoin:
-                await self._nodes.remove_from_raft(self._store, node, what, force=request.force)
+                await self._nodes.remove_from_raft(self._store, node, request, what)
             object_id, name = await self._store.update(
                 rechecked(request, write), reason=f"remove {label_of(kind)}", in_thread=True
             )

@@ -237,6 +237,21 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return await self._objects.plan_update(request)
 
+    async def PlanHold(self, request: control.HoldStackRequest, context: _Context) -> control.PlanStackResponse:
+        """Returns what stopping or starting a stack would change."""
+        await self._barrier(stale=is_stale(context))
+        return await self._stacks.plan_hold(request)
+
+    async def PlanNodeRemoval(self, request: control.RemoveRequest, context: _Context) -> control.NodeRemovalPlan:
+        """Returns what removing a node would lose."""
+        await self._barrier(stale=is_stale(context))
+        return self._objects.plan_node_removal(request)
+
+    async def PlanRestore(self, request: control.TransferVolumeRequest, context: _Context) -> control.RestorePlan:
+        """Returns what restoring a volume would do."""
+        del context
+        return await self._transfers.plan_restore(request.start)
+
     async def Rebalance(self, request: control.RebalanceRequest, context: _Context) -> control.RebalanceResponse:
         """Evens out replicas."""
         del context

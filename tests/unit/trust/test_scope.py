@@ -54,6 +54,8 @@ def test_a_deployer_can_manage_the_teams_stacks(scope: TeamScope) -> None:
         ("TransferVolume", control.TransferVolumeRequest(start={"name": "blog_data", "new_name": "shop_copy"})),
         ("TransferVolume", control.TransferVolumeRequest(start={"name": "shop_data", "new_name": "blog_copy"})),
         ("HoldStack", control.HoldStackRequest(name="blog", stop=True)),
+        ("PlanHold", control.HoldStackRequest(name="blog", stop=True)),
+        ("PlanRestore", control.TransferVolumeRequest(start={"name": "blog_data"})),
         ("RemoveStack", control.RemoveStackRequest(name="blog")),
         ("ScaleServices", control.ScaleServicesRequest(scales=[control.ServiceScale(service="blog_web")])),
         ("Remove", control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="blog_key")),

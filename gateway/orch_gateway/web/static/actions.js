@@ -2,9 +2,10 @@
 import { plural } from "./format.js";
 import { Command, Dialog, Failure, Loading } from "./parts.js";
 import { Plan, Warning } from "./plan.js";
+import { BackupChoice, LostVolumes, RestorePlan, RestoreProgress } from "./repair-plans.js";
 import { ShellDialog } from "./shell.js";
-import { CallError, call, useCall } from "./socket.js";
-import { hasRole, isLive, named, services } from "./state.js";
+import { CallError, stream, useCall } from "./socket.js";
+import { hasRole, isLive, named, nodes, services } from "./state.js";
 import { html, signal, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 
 const NO_TASKS = "No task is started or stopped.";
@@ -22,6 +23,15 @@ const ACTIONS = {
   "rollback-stack": { ask: "Roll back", verb: "Roll back", ifEmpty: "Nothing changes." },
   "remove-stack": {
     ask: "Remove", verb: "Remove", note: "Its networks, secrets, configs and history go too. Its volumes are kept.",
+  },
+  "run-job": { ask: "Run", verb: "Run now" },
+  "stop-stack": {
+    ask: "Stop", verb: "Stop", note: "It serves no requests and runs no jobs until you start it. Its data is kept.",
+  },
+  "start-stack": { ask: "Start", verb: "Start", note: "What was deployed while it was stopped is released now." },
+  "restore-volume": { ask: "Restore", verb: "Restore" },
+  "remove-node": {
+    ask: "Remove", verb: "Remove", note: "This cannot be undone. Its host can only join as a new node.", role: "admin",
   },
   deploy: { ask: "Deploy", verb: "Deploy", ifEmpty: "Nothing changes." },
   drain: { ask: "Drain", verb: "Drain", note: "It gets no new tasks until it is activated.", role: "admin" },
@@ -59,8 +69,12 @@ export function ActionButtons({ name, offers, primary }) {
 /** The dialog of the current action, if any. */
 export function ActionDialog() {
   if (!current.value) return null;
-  const Content = current.value.action === "shell" ? ShellDialog : Question;
-  return html`<${Content} ...${current.value} onClose=${() => (current.value = null)} />`;
+  const request = current.value;
+  const Content = request.action === "shell" ? ShellDialog : Question;
+  function close() {
+    if (current.value === request) current.value = null; // one dialog can lead to another
+  }
+  return html`<${Content} key=${request.action} ...${request} onClose=${close} />`;
 }
 
 function Stepper({ value, onChange }) {
@@ -74,6 +88,15 @@ function Stepper({ value, onChange }) {
 
 function Preview({ action, name, plan }) {
   const { note, ifEmpty = NO_TASKS } = ACTIONS[action];
+  const warnings = plan.warnings.map((text) => html`<${Warning} text=${text} />`);
+  if (action === "restore-volume") return html`<${RestorePlan} restore=${plan.restore} />${warnings}`;
+  if (action === "remove-node") {
+    const restore = (volume) => openAction({ action: "restore-volume", name: volume });
+    return html`<${LostVolumes} lost=${plan.lost} onRestore=${restore} /><p class="dim">${note}</p>${warnings}`;
+  }
+  if (action === "run-job") {
+    return html`<${Plan} plan=${{ ...plan, changes: [] }} /><p>A run starts now. The schedule stays as it is.</p>`;
+  }
   if (action === "restart" && named(services, name)?.mode.endsWith("job")) {
     return html`<${Plan} plan=${{ ...plan, changes: [] }} /><p>A run starts now, and replaces any in progress.</p>`;
   }
@@ -93,7 +116,7 @@ function Risks({ risks, isAccepted, onChange }) {
     </label>`;
 }
 
-/** Runs an action at most once at a time. `outcome` has `busy`, `error` or `warnings`. */
+/** Runs an action at most once at a time. `outcome` has `busy` with any `progress`, `error` or `warnings`. */
 function useAct({ title, onDone, onClose }) {
   const isShown = useRef(true); // the user may close the dialog without waiting
   useLayoutEffect(() => () => (isShown.current = false), []);
@@ -104,9 +127,13 @@ function useAct({ title, onDone, onClose }) {
     isBusy.current = true;
     setOutcome({ busy: true });
     try {
-      const { warnings } = await call("act", args);
-      setOutcome({ warnings });
+      let warnings;
+      await stream("act", args, (answer) => {
+        warnings = answer.warnings;
+        setOutcome({ busy: true, progress: answer.progress });
+      }).done;
       onDone?.();
+      setOutcome({ warnings, address: location.hash }); // `onDone` may have gone to another view
       if (!warnings.length && isShown.current) onClose();
     } catch (failure) {
       const error = failure.kind === "Disconnected" ? UNKNOWN_OUTCOME : failure;
@@ -122,7 +149,10 @@ function useAct({ title, onDone, onClose }) {
 }
 
 function Question({ onClose, onDone, ...request }) {
-  const { action, name } = request;
+  const { action } = request;
+  // A dead node is named by its ID, and its row is gone before the dialog is.
+  const [name] = useState(nodes.value.get(request.name)?.name ?? request.name);
+  const [at, setAt] = useState(0);
   const { dormantReplicas, desired = 1 } = named(services, name) ?? {};
   const [replicas, setReplicas] = useState(dormantReplicas || desired);
   const [keepSecrets, setKeepSecrets] = useState(false);
@@ -130,18 +160,18 @@ function Question({ onClose, onDone, ...request }) {
   const [accepted, setAccepted] = useState("[]");
   const [typed, setTyped] = useState("");
   const { outcome, act, reset } = useAct({ title: `${ACTIONS[action].ask} ${name}`, onDone, onClose });
-  const args = { ...request, replicas, keepSecrets, round };
+  const args = { ...request, replicas, keepSecrets, at, round };
   const { data: plan, error } = useCall("preview", replicas === "" ? null : args);
   // Consent is for these risks only. A preview with others asks again.
   const risks = JSON.stringify(plan?.risks ?? []);
   const isAccepted = risks === "[]" || accepted === risks;
-  const isRemoval = action === "remove-stack";
+  const isRemoval = action === "remove-stack" || action === "remove-node";
   const isSent = Object.keys(outcome).length > 0;
   const isConfirmed = isAccepted && (!isRemoval || typed === name);
   const isReady = plan && !error && isLive.value && isConfirmed && !isSent;
   function submit(event) {
     event.preventDefault();
-    if (isReady) act({ ...args, version: plan.version, seen: plan.seen, accepted: plan.risks });
+    if (isReady) act({ ...args, version: plan.version, seen: plan.seen, terms: plan.terms, accepted: plan.risks });
   }
   function lookAgain() {
     reset();
@@ -154,13 +184,15 @@ function Question({ onClose, onDone, ...request }) {
   }
   const version = plan?.version ?? request.version;
   const title = `${ACTIONS[action].ask} ${name}${version ? ` to version ${version}` : ""}?`;
-  return html`<${Dialog} title=${title} class="action" onClose=${onClose}><form onsubmit=${submit}>
+  return html`<${Dialog} title=${title} class="action" address=${outcome.address}
+    onClose=${onClose}><form onsubmit=${submit}>
     <fieldset disabled=${isSent}>
       ${action === "scale" && html`<${Stepper} value=${replicas} onChange=${setReplicas} />`}
       ${action === "rollback-stack" && html`<label class="check">
         <input type="checkbox" checked=${keepSecrets} onchange=${(event) => setKeepSecrets(event.target.checked)} />
         Keep the present secrets
       </label>`}
+      ${action === "restore-volume" && html`<${BackupChoice} restore=${plan?.restore} value=${at} onChange=${setAt} />`}
       <div class="preview" aria-live="polite">
         ${preview()}
       </div>
@@ -173,7 +205,8 @@ function Question({ onClose, onDone, ...request }) {
     ${plan && html`<${Command} command=${plan.command} />`}
     ${outcome.error && html`<${Failure} error=${outcome.error} />`}
     <div role="status">
-      ${outcome.busy ? "Working…" : outcome.warnings && "Done, with warnings:"}
+      ${outcome.progress ? html`<${RestoreProgress} progress=${outcome.progress} />` : outcome.busy && "Working…"}
+      ${outcome.warnings && "Done, with warnings:"}
       ${outcome.warnings?.map((text) => html`<${Warning} text=${text} />`)}
     </div>
     <footer>

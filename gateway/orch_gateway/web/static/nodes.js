@@ -107,8 +107,9 @@ function Actions({ node }) {
     ["pause-node", "Pause", node.availability === "active" && node.state !== "down"],
     ["activate", "Activate", node.availability !== "active"],
     ["drain", "Drain", node.availability !== "drain"],
+    ["remove-node", "Remove", node.state === "down"],
   ];
-  return html`<${ActionButtons} name=${node.name} offers=${offers} />`;
+  return html`<${ActionButtons} name=${node.id} offers=${offers} />`;
 }
 
 function Tasks({ tasks }) {

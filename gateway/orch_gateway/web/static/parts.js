@@ -36,14 +36,23 @@ export function Meter({ share, label, tick }) {
   </span>`;
 }
 
-/** A modal dialog that opens when it is drawn. The browser traps the focus, and returns it afterwards. */
-export function Dialog({ title, label = title, onClose, children, ...attributes }) {
+/**
+ * A modal dialog that opens when it is drawn. The browser traps the focus, and returns it afterwards.
+ * It closes when the page leaves `address`, which is by default the one at which it opened.
+ */
+export function Dialog({ title, label = title, address, onClose, children, ...attributes }) {
   const element = useRef();
   useLayoutEffect(() => {
     const dialog = element.current;
     dialog.showModal();
     return () => dialog.close();
   }, []);
+  useLayoutEffect(() => {
+    const own = address ?? location.hash;
+    const leave = () => location.hash !== own && element.current.close();
+    addEventListener("hashchange", leave);
+    return () => removeEventListener("hashchange", leave);
+  }, [address]);
   return html`<dialog ref=${element} onclose=${onClose} aria-label=${label} ...${attributes}>
     ${title && html`<h2>${title}</h2>`}${children}
   </dialog>`;
@@ -92,6 +101,9 @@ export function Facts({ facts }) {
 export function ShowAll({ shown, all, onClick }) {
   return shown.length < all.length && html`<button class="more" onclick=${onClick}>Show all ${all.length}</button>`;
 }
+
+/** Advice names commands between backticks. */
+export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 
 export const Loading = ({ what = "" }) => html`<p class="quiet" role="status">Loading${what && ` ${what}`}…</p>`;
 

@@ -1,6 +1,6 @@
 // Shows a plan: what changes, and what the manager's dry run says about the tasks.
 import { plural, sentence } from "./format.js";
-import { Dot } from "./parts.js";
+import { Dot, withCode } from "./parts.js";
 import { html } from "./vendor/preact.js";
 
 const MOST_TASKS = 8;
@@ -63,7 +63,8 @@ function Placement({ placement }) {
 }
 
 /** A warning of the manager. It may begin with a name, so its case is kept. */
-export const Warning = ({ text }) => html`<p class="warning"><${Dot} look="wait" label="Warning" />${text}</p>`;
+export const Warning = ({ text }) =>
+  html`<p class="warning"><${Dot} look="wait" label="Warning" />${withCode(text)}</p>`;
 
 /** A whole preview. `ifEmpty` is shown if no object and no task changes. */
 export function Plan({ plan, ifEmpty }) {

@@ -1,8 +1,9 @@
 // What needs attention: briefly on the board, and in full on the page of the object.
 import { ActionButton } from "./actions.js";
 import { link, plain } from "./format.js";
-import { Dot, Output } from "./parts.js";
-import { named, problemLevel, stacks } from "./state.js";
+import { Dot, Output, withCode } from "./parts.js";
+import { useCall } from "./socket.js";
+import { named, nodeName, problemLevel, stacks } from "./state.js";
 import { html } from "./vendor/preact.js";
 
 function pageOf({ kind, name }) {
@@ -15,7 +16,8 @@ const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 /** The button that returns a stack to the last earlier version that ran, if there is one. */
 export function RollBackStack({ stack }) {
   const version = stack.versions.slice(1).find((each) => each.hasRun)?.number;
-  if (!version) return null;
+  // After a rollback, that may be the version which the user has just given up. The history has them all.
+  if (!version || stack.versions[0].isRollback) return null;
   const label = `Roll back to version ${version}`;
   return html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version} label=${label} />`;
 }
@@ -28,18 +30,29 @@ export function underCauses(problems) {
   return below("");
 }
 
-/** The button that undoes the deploy behind a problem, if its command is a rollback. */
-function RollBack({ problem }) {
-  if (!problem.repair) return null;
-  if (problem.repair.kind === "rollback-service") {
-    return html`<${ActionButton} action="rollback-service" name=${problem.repair.target} label="Roll back" />`;
+/** The names of the volumes that have a backup, or undefined while that is unknown or no problem needs it. */
+function useBackups(problems) {
+  const volumes = problems.filter(({ repair }) => repair?.kind === "restore-volume").map(({ repair }) => repair.target);
+  return useCall("volumes.backups", volumes.length ? {} : null, [volumes.join()]).data?.volumes;
+}
+
+/** The button that makes a problem's repair, if that can work. */
+function Repair({ repair: { kind, target }, backups }) {
+  const button = (label) => html`<${ActionButton} action=${kind} name=${target} label=${label} />`;
+  if (kind === "rollback-service") return button("Roll back");
+  if (kind === "start-stack") return button(`Start ${target}`);
+  if (kind === "remove-node") return button(`Remove ${nodeName(target)}`);
+  if (kind === "restore-volume") {
+    if (backups?.includes(target)) return button(`Restore ${target}`);
+    return backups && html`<span class="dim no-backup">${target} has no backup</span>`;
   }
-  const stack = named(stacks, problem.repair.target);
+  const stack = named(stacks, target);
   return stack && html`<${RollBackStack} stack=${stack} />`;
 }
 
 /** A line for each problem. Those that follow from the one above are indented. */
 export function ProblemList({ problems }) {
+  const backups = useBackups(problems);
   return html`<ul class="problems">
     ${problems.map(
       (problem) => html`<li key=${problem.key} class=${problem.caused_by ? "consequence" : null}>
@@ -49,37 +62,38 @@ export function ProblemList({ problems }) {
           <span class="why">${withCode(plain(problem.cause))}</span>
           ${problem.output && html`<code class="why">${lastLine(problem.output)}</code>`}
         </p>
-        <${RollBack} problem=${problem} />
+        ${problem.repair && html`<${Repair} repair=${problem.repair} backups=${backups} />`}
       </li>`,
     )}
   </ul>`;
 }
 
-/** Advice names commands between backticks. */
-const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
-
 /** A card with each problem's cause, its last output and the command that helps. Consequences share their cause's. */
 export function ProblemCards({ problems }) {
+  const backups = useBackups(problems);
   const cards = [];
   for (const problem of underCauses(problems)) {
     if (cards.at(-1)?.some(({ key }) => key === problem.caused_by)) cards.at(-1).push(problem);
     else cards.push([problem]);
   }
-  return cards.map((card) => html`<${Card} key=${card[0].key} problems=${card} />`);
+  return cards.map((card) => html`<${Card} key=${card[0].key} problems=${card} backups=${backups} />`);
 }
 
-function Card({ problems }) {
+function Card({ problems, backups }) {
   return html`<div class="cause ${problemLevel(problems[0])}">
-    ${problems.map((problem) => html`<${Details} key=${problem.key} problem=${problem} />`)}
+    ${problems.map((problem) => html`<${Details} key=${problem.key} problem=${problem} backups=${backups} />`)}
   </div>`;
 }
 
-function Details({ problem }) {
+function Details({ problem, backups }) {
+  // The heading of the view has the buttons for rollbacks.
+  const hasButton = problem.repair && !problem.repair.kind.startsWith("rollback");
   const remedy = problem.command && html`<code class="remedy">${problem.command}</code>`;
   return html`<div>
     <h2><${Dot} look=${problemLevel(problem)} /><a href=${pageOf(problem)}>${problem.name}</a> ${problem.summary}</h2>
     ${problem.cause && html`<p class="foreign">${withCode(plain(problem.cause))}</p>`}
     ${problem.output && html`<${Output} text=${problem.output} />`}
     <p class="dim">${withCode(problem.advice)} ${remedy}</p>
+    ${hasButton && html`<p class="repair"><${Repair} repair=${problem.repair} backups=${backups} /></p>`}
   </div>`;
 }

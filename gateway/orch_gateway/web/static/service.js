@@ -85,7 +85,8 @@ function Actions({ service }) {
     ["promote-canary", "Promote", service.update === "canary" && !service.canaryFailure],
     ["force-canary", "Promote anyway", Boolean(service.canaryFailure)],
     ["rollback-service", "Roll back", service.canRollBack && !isContainer],
-    ["restart", "Restart", !isContainer],
+    ["run-job", "Run now", Boolean(service.schedule) && !service.startCommand],
+    ["restart", "Restart", !isContainer && !service.schedule],
     ["scale", "Scale", service.mode === "replicated" && !service.partner],
   ];
   return !service.removing && html`<${ActionButtons} name=${service.name} offers=${offers} primary="scale" />`;

@@ -1,5 +1,5 @@
 // The list of stacks, and one stack: how its last deploy is going, its file and its versions.
-import { ActionButton } from "./actions.js";
+import { ActionButton, ActionButtons } from "./actions.js";
 import { StackChanges, StackFile } from "./editor.js";
 import { RecentEvents } from "./events.js";
 import { link } from "./format.js";
@@ -76,11 +76,18 @@ export function Stack({ name, tab = "" }) {
   const tabLink = ([key, [text]]) =>
     html`<a href=${linkTo(key)} aria-current=${key === tab ? "page" : null}>${text}</a>`;
   const author = current.author && ` by ${current.author}`;
+  const members = servicesOf(stack.name).filter((service) => !service.removing && service.mode !== "container");
+  const holds = [
+    ["start-stack", "Start", members.some((service) => service.startCommand)],
+    ["stop-stack", "Stop", members.some((service) => !service.startCommand)],
+  ];
+  // The buttons that come and go are first, so that Remove never takes the place of another.
   return html`<${Heading} path=${[["stacks", "#/stacks"]]} title=${stack.name}>
+      <${RollBackStack} stack=${stack} />
+      <${ActionButtons} name=${stack.name} offers=${holds} />
       <a class="button" href=${link("logs", stack.name)}>Logs</a>
       <${ActionButton} action="remove-stack" name=${stack.name} label="Remove" />
-      <${RollBackStack} stack=${stack} />
-      ${tab !== "file" && html`<${DeployLink} to=${linkTo("file")} label="Edit and deploy" />`}
+      <${DeployLink} to=${linkTo("file")} label="Edit and deploy" />
     <//>
     <p class="lead">
       ${stack.team && `Owned by team ${stack.team}. `}

@@ -1,4 +1,5 @@
 // Volumes, and the nodes that have a copy of each.
+import { ActionButton } from "./actions.js";
 import { byName, bytes, link } from "./format.js";
 import { Age, Dot, Empty, Failure, Heading, Loading, NodeLink, Table } from "./parts.js";
 import { call, useCall } from "./socket.js";
@@ -6,7 +7,9 @@ import { isLive, named, nodes, services } from "./state.js";
 import { html, useState } from "./vendor/preact.js";
 
 const USERS_SHOWN = 4;
-const COLUMNS = ["volume", "node", "state", ["size", "num"], "last backup", "used by", ["advice", "sr"]];
+const COLUMNS = [
+  "volume", "node", "state", ["size", "num"], "last backup", "used by", ["advice", "sr"], ["action", "sr"],
+];
 const LOOKS = {
   current: "fine",
   held: "change",
@@ -59,6 +62,9 @@ function Copy({ copy, size, isFirst }) {
     <td>${copy.backup ? html`<${Age} at=${copy.backup} /> ago` : html`<span class="dim">no backup</span>`}</td>
     <td><${Users} users=${copy.users} /></td>
     <td class="note">${advice}${command && isSafeInShell && html` <code>${command}</code>`}</td>
+    <td class="end">
+      ${copy.canRestore && html`<${ActionButton} action="restore-volume" name=${copy.name} label="Restore" />`}
+    </td>
   </tr>`;
 }
 

@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from orch_manager.releases.stops import as_started, as_stopped
 from orch_manager.state.pods import running_members
 from orch_manager.state.queries import name_of
+from orch_manager.state.task_states import should_run
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, is_stopped
-from orch_proto.control_pb2 import HoldStackRequest, HoldStackResponse
-from orch_proto.objects_pb2 import Service, Stack
+from orch_proto.control_pb2 import CHANGE_KIND_UPDATE, HoldStackRequest, HoldStackResponse, PlanStackResponse
+from orch_proto.objects_pb2 import Service, Stack, Task
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import NotFound
 
 
@@ -43,6 +45,25 @@ def write_hold(request: HoldStackRequest, what: str, transaction: Transaction) -
     if edited != stack:
         transaction.update(edited)
     return response
+
+
+def describe_hold(request: HoldStackRequest, what: str, transaction: Transaction) -> PlanStackResponse:
+    """Runs `write_hold`, and returns the services that it has changed and the updates that it has paused."""
+    stacks = transaction.find(Stack, name=request.name)
+    before = _services(transaction, stacks[0]) if stacks else {}
+    write_hold(request, what, transaction)
+    old_state, new_state = ("started", "stopped") if request.stop else ("stopped", "started")
+    plan = PlanStackResponse()
+    for name, service in sorted(_services(transaction, stacks[0]).items()):
+        if is_stopped(service) != is_stopped(before[name]):
+            change = plan.changes.add(change=CHANGE_KIND_UPDATE, kind=OBJECT_KIND_SERVICE, id=service.id, name=name)
+            change.fields.add(path="state", old_value=old_state, new_value=new_state)
+            live = sum(map(should_run, transaction.find(Task, service_id=service.id)))
+            if request.stop and live:  # `DryRun` leaves out stopped services
+                plan.placements.add(service_name=name, stopped=live)
+        if service.update_status.state != before[name].update_status.state:
+            plan.warnings.append(f"{name}: {service.update_status.message}")
+    return plan
 
 
 def _services(reader: StoreReader, stack: Stack) -> dict[str, Service]:

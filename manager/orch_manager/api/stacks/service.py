@@ -13,9 +13,10 @@ from orch_manager.admission.privileges import audit_grants
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.api.logins import check_logins
+from orch_manager.api.plans import plan_write
 from orch_manager.api.stacks.deploy import DeploymentPlanner
 from orch_manager.api.stacks.dry_run import DryRun
-from orch_manager.api.stacks.holds import write_hold
+from orch_manager.api.stacks.holds import describe_hold, write_hold
 from orch_manager.api.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.api.stacks.masking import masked
 from orch_manager.api.stacks.parts import Deployment
@@ -168,6 +169,19 @@ class StackApi:
         write = rechecked(request, partial(write_hold, request, what))
         with translate_errors(what):
             return await self._store.update(write, reason=action, in_thread=True)
+
+    async def plan_hold(self, request: HoldStackRequest) -> PlanStackResponse:
+        """Returns what `hold` would change, and raises its errors."""
+        what = f"cannot {'stop' if request.stop else 'start'} stack {request.name}"
+        effects = PlanStackResponse()
+
+        def write(transaction: Transaction) -> list[str]:
+            effects.MergeFrom(describe_hold(request, what, transaction))
+            return []
+
+        with translate_errors(what):
+            effects.MergeFrom(await plan_write(self._store, rechecked(request, write), self._clock.unix_ms()))
+        return effects
 
     async def remove(self, request: RemoveStackRequest) -> RemoveStackResponse:
         """Marks a stack for removal. The control loops delete it after its last object.

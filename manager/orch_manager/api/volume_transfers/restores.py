@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from orch_manager.api.volume_transfers import planning
 from orch_manager.api.volume_transfers.planning import Plan
-from orch_manager.api.volume_transfers.streams import NodeEnd
-from orch_manager.api.volume_transfers.transfer import Transfer
+from orch_manager.api.volume_transfers.streams import NodeEnd, TransferStreams
+from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.backups.records import record_of
 from orch_manager.backups.steps import BackupSteps, require_backup_support
 from orch_manager.state.backups import settings_of
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.task_states import node_is_up
+from orch_manager.state.task_states import node_is_up, should_run
 from orch_manager.state.volume_copies import (
     CURRENT,
     copies_of,
@@ -31,6 +31,7 @@ from orch_model.backups.times import backup_time, backups_until
 from orch_model.volumes.copies import name_before_restore
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSettings, BackupSource, SavedBackup
+from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
 from orch_proto.node_pb2 import ImageTransfer, TransferredVolume, VolumeWriteCall
 from orch_proto.objects_pb2 import Node, Volume
 from orch_rpc.authorization import current_call
@@ -38,6 +39,7 @@ from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 
 #: No team can have this name, so the names that start with it are the administrators'.
 _NO_TEAM: Final = "service"
+_LISTED_BACKUPS: Final = 100
 
 
 class Restore(Transfer):
@@ -218,14 +220,17 @@ class Restore(Transfer):
             result = TransferredVolume(name=write.name, size_bytes=write.needed_bytes, kept_as=kept.get(write.name, ""))
             result.backup_time_unix_ms = plan.backup_time_unix_ms
             await self._report(plan, result)
-        await self._warn_about_source(plan)
+        await self._warn_about_source(plan, plan.target)
         await self._wait_for_users(plan, replaced)
+
+    async def _check_node(self, plan: Plan) -> None:
+        require_backup_support(self._store, plan.what, plan.target)
+        await self._check_companions(plan)
 
     async def _open_writers(
         self, stack: AsyncExitStack, plan: Plan, *, writes: Sequence[VolumeWriteCall], group_id: str
     ) -> list[NodeEnd]:
-        require_backup_support(self._store, plan.what, plan.target)
-        await self._check_companions(plan)
+        await self._check_node(plan)
         writers: list[NodeEnd] = []
         needed_bytes = min(sum(write.needed_bytes for write in writes), defaults.SIZE_MAX_BYTES)
         for write in writes:
@@ -245,16 +250,52 @@ class Restore(Transfer):
     async def _has_data(self, name: str, node_id: str) -> bool:
         return not all(volume.is_empty for volume in await self._listed(name, node_id))
 
-    async def _warn_about_source(self, plan: Plan) -> None:
+    async def _warn_about_source(self, plan: Plan, holder: str) -> None:
+        """`holder` is the node whose copies the volumes' users are tied to at this moment."""
         source = self._store.get(Node, plan.source)
         node = self._name(plan.source)
         if plan.source == plan.target or node_is_up(source):
             return
         if source is not None:
             await self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
-        others = await self._read(planning.other_volumes, plan.volumes, plan.target)
+        others = await self._read(planning.other_volumes, plan.volumes, holder)
         if awaited := ", ".join(name for name in others if _places(self._store, name) == [plan.source]):
             await self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to go on")
+
+
+class RestoreDryRun(Restore):
+    """Makes the choices and checks of a restore, and changes nothing."""
+
+    def __init__(self, leader: LeaderParts, streams: TransferStreams, request: VolumeTransfer) -> None:
+        super().__init__(leader, streams, request)
+        self._result = RestorePlan()
+
+    async def plan(self) -> RestorePlan:
+        """Returns what the restore would do, and raises its errors."""
+        async with aclosing(self._streams.run(self.run(None))) as outputs:
+            self._result.warnings.extend([output.warning async for output in outputs if output.warning])
+        return self._result
+
+    async def _candidates(self, settings: BackupSettings) -> list[SavedBackup]:
+        candidates = await super()._candidates(settings)
+        self._result.backup_times_unix_ms.extend(each.time_unix_ms for each in candidates[-_LISTED_BACKUPS:])
+        return candidates
+
+    async def _restore(self, plans: Sequence[Plan], writes: Sequence[VolumeWriteCall]) -> None:
+        async with AsyncExitStack() as stack:
+            plan, _ = await self._open_first(stack, plans, lambda _, each: self._check_node(each))
+        for write in writes:
+            volume = self._result.volumes.add(name=write.name, size_bytes=write.needed_bytes)
+            volume.backup_time_unix_ms = plan.backup_time_unix_ms
+            self._add_nodes(plan, volume)
+            if self._store.get(Node, plan.source) is None:  # the record of a lost copy ends with the restore
+                volume.source = ""
+            if await self._has_data(write.name, plan.target):
+                volume.kept_as = write.keep_as
+        up = [each for each in (plan.source, plan.target) if node_is_up(self._store.get(Node, each))]
+        users = await self._read(planning.users, plan.volumes, *up)
+        self._result.stopped.extend(sorted({task.service_name for task in users if should_run(task)}))
+        await self._warn_about_source(plan, plan.source)
 
 
 def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:

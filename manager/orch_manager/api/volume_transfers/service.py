@@ -10,7 +10,7 @@ from typing import Any, Final
 from orch_manager.api.volume_transfers.archives import Export, Import
 from orch_manager.api.volume_transfers.holds import Holds
 from orch_manager.api.volume_transfers.moves import Move
-from orch_manager.api.volume_transfers.restores import Restore
+from orch_manager.api.volume_transfers.restores import Restore, RestoreDryRun
 from orch_manager.api.volume_transfers.streams import TransferStreams
 from orch_manager.api.volume_transfers.transfer import LeaderParts, Transfer
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -18,7 +18,7 @@ from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import RelayBroker
 from orch_proto import node_pb2 as calls
-from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.errors import (
     InvalidArgument,
@@ -62,6 +62,12 @@ class VolumeTransferApi:
         if request.kind not in _KINDS:
             raise InvalidArgument("cannot transfer a volume", "this kind of transfer is unknown")
         return _KINDS[request.kind](self._parts, streams, request)
+
+    async def plan_restore(self, request: VolumeTransfer) -> RestorePlan:
+        """Returns what a restore would do, and raises its errors."""
+        if request.kind != request.KIND_RESTORE:
+            raise InvalidArgument("cannot plan the transfer", "only a restore has a plan")
+        return await RestoreDryRun(self._parts, TransferStreams(self.registry, self.broker), request).plan()
 
     async def serve(self, context: Any) -> AsyncGenerator[RelayOutput]:
         """Runs the transfer that the first message describes."""

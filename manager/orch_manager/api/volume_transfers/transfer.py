@@ -248,11 +248,15 @@ class Transfer(ABC):
             await self._report(plan, TransferredVolume(name=name, size_bytes=size_bytes))
         await self._wait_for_users(plan, replaced)
 
+    def _add_nodes(self, plan: Plan, result: TransferredVolume) -> None:
+        has_old_copy = plan.source != plan.target and copy_on(self._store, result.name, plan.source) is not None
+        result.source = self._name(plan.source) if has_old_copy else ""
+        result.target = self._name(plan.target)
+
     async def _report(self, plan: Plan, result: TransferredVolume) -> None:
         """Adds the nodes to a result, and sends it."""
-        has_old_copy = plan.source != plan.target and copy_on(self._store, result.name, plan.source) is not None
-        source = result.source = self._name(plan.source) if has_old_copy else ""
-        target = result.target = self._name(plan.target)
+        self._add_nodes(plan, result)
+        source, target = result.source, result.target
         size_bytes = result.size_bytes
         _log.info("volume.switched", volume=result.name, source=source, target=target, bytes=size_bytes, by=self._verb)
         await self._streams.send(RelayOutput(transferred=result))

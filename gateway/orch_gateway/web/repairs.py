@@ -1,0 +1,103 @@
+"""The actions that restore a volume, remove a dead node, and stop or start a stack."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from functools import partial
+from typing import Final
+
+from orch import Client, FailedPrecondition, NotFound, WriteResult
+from orch_docker.documents import Json
+from orch_gateway.web.calls import Call, Route
+from orch_gateway.web.proposals import Proposal, Target, flags
+from orch_gateway.web.restores import RunningRestore, check_not_running
+from orch_model.backups.times import backup_time
+from orch_model.volumes.copies import is_from_before_restore
+from orch_proto.control_pb2 import PlanStackResponse
+from orch_proto.objects_pb2 import Node, Volume
+from orch_proto.specs_pb2 import VolumeSpec
+
+
+async def read_volume(call: Call) -> Target:
+    """Returns the volume of an action. Only its plan can show that it has changed."""
+    return Target(call.text("name"), Volume(), VolumeSpec())
+
+
+async def restore_volume(call: Call, target: Target) -> Proposal:
+    """Proposes the restore of the newest backup, or of the one that the argument `at` names."""
+    copies = await call.client.volumes.recorded()
+    if all(copy.name != target.name for copy in copies):  # first, so that no team learns of another's restore
+        raise NotFound(f"cannot restore volume {target.name}", "it was not found", "look for it under Volumes")
+    check_not_running(target.name)
+    plan = await call.client.volumes.plan_restore(target.name, at=call.integer("at"))
+    first = plan.volumes[0]
+    moment = backup_time(first.backup_time_unix_ms)
+    rows = [
+        {"name": each.name, "size": each.size_bytes, "oldNode": each.source, "isReplaced": bool(each.kept_as)}
+        for each in plan.volumes
+    ]
+    restore = {"at": first.backup_time_unix_ms, "node": first.target, "volumes": rows}
+    # A restore in place leaves the same plan behind. Only the copy that it has kept shows that it has happened.
+    kept = sorted(copy.name for copy in copies if is_from_before_restore(copy.name))
+
+    async def run() -> RunningRestore:
+        return RunningRestore(call.client, plan)
+
+    return Proposal(
+        ["volume", "restore", target.name, "--at", moment, "--node", first.target],
+        PlanStackResponse(warnings=plan.warnings),
+        run,
+        [f"whatever was written to {', '.join(each.name for each in plan.volumes)} after the backup will be missing"],
+        {"restore": restore | {"stopped": list(plan.stopped), "times": list(plan.backup_times_unix_ms)}},
+        terms=[restore, list(plan.stopped), kept],
+    )
+
+
+async def remove_node(call: Call, target: Target) -> Proposal:
+    """Proposes the removal of a node that is down, by force if it is a manager or has data."""
+    nodes = call.client.nodes
+    node = target.item
+    try:
+        plan = await nodes.plan_removal(node.id, if_down=True)
+        force = False
+    except FailedPrecondition:
+        plan = await nodes.plan_removal(node.id, if_down=True, force=True)
+        force = True
+    backups = await _last_backups(call.client)
+
+    async def run() -> WriteResult[Node]:
+        return WriteResult(node, await nodes.remove(node.id, if_down=True, force=force))
+
+    return Proposal(
+        ["node", "rm", *flags(force=force), target.name],
+        PlanStackResponse(warnings=plan.warnings),
+        run,
+        list(plan.losses),
+        {"lost": [{"name": name, "backup": backups.get(name, 0)} for name in plan.lost_volumes]},
+        # A node that was back for a while may have newer data.
+        terms=[node.status.since_unix_ms, list(plan.losses), list(plan.warnings)],
+    )
+
+
+async def hold_stack(call: Call, target: Target, *, stop: bool) -> Proposal:
+    """Proposes the stop or the start of all services of a stack."""
+    stacks = call.client.stacks
+    plan = await stacks.plan_hold(target.name, stop=stop)
+    return Proposal(
+        ["stack", "stop" if stop else "start", target.name],
+        plan,
+        partial(stacks.stop if stop else stacks.start, target.name, wait=False),
+        terms=[change.name for change in plan.changes],
+    )
+
+
+async def _last_backups(client: Client) -> dict[str, int]:
+    return {copy.name: copy.last_backup_unix_ms for copy in await client.volumes.recorded() if copy.last_backup_unix_ms}
+
+
+async def _backups(call: Call) -> AsyncGenerator[Json]:
+    """Names the volumes that have a backup, without asking any node or the target."""
+    yield {"volumes": sorted(await _last_backups(call.client))}
+
+
+ROUTES: Final = (Route("volumes.backups", _backups),)

@@ -1,0 +1,78 @@
+"""The restores that pages have started. The leader ends one when its call ends, so these calls outlast their pages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from orch import Client, FailedPrecondition, Notice, TransferProgress
+from orch_docker.documents import Json
+from orch_proto.control_pb2 import RestorePlan
+from orch_support import loggers
+
+_log = loggers.get("gateway")
+_PROGRESS_S: Final = 0.5
+_MOST_WARNINGS: Final = 100
+#: Each has a stream to the manager, which limits those.
+_running: Final[set[RunningRestore]] = set()
+
+
+class RunningRestore:
+    """Starts a restore with the backup and the node of its plan."""
+
+    def __init__(self, client: Client, plan: RestorePlan) -> None:
+        self.volumes: Final = [volume.name for volume in plan.volumes]
+        for name in self.volumes:
+            check_not_running(name)
+        self.progress: Json = {"step": "Starting"}
+        self.warnings: list[str] = []
+        first = plan.volumes[0]
+        restore = client.with_notices(self._warn).volumes.restore(
+            first.name, at=first.backup_time_unix_ms, node=first.target, on_progress=self._advance
+        )
+        self.task: Final = asyncio.create_task(restore)
+        self.task.add_done_callback(self._end)
+        _running.add(self)
+
+    async def follow(self) -> AsyncGenerator[Json]:
+        """Yields the progress until the restore ends, and raises its error. Leaving early does not end it."""
+        while not self.task.done():
+            yield {"progress": self.progress}
+            await asyncio.wait([self.task], timeout=_PROGRESS_S)
+        self.task.result()
+
+    def _advance(self, report: TransferProgress) -> None:
+        if report.counts is None:
+            self.progress = {"step": report.message}
+        else:
+            self.progress = self.progress | {"done": report.counts.done_bytes, "total": report.counts.total_bytes}
+
+    def _warn(self, notice: Notice) -> None:
+        if len(self.warnings) < _MOST_WARNINGS:
+            self.warnings.append(notice.what.removeprefix("warning: "))
+
+    def _end(self, _task: object) -> None:
+        _running.remove(self)
+        if not self.task.cancelled() and (error := self.task.exception()):
+            _log.warning("page.restore_failed", volume=self.volumes[0], reason=error)
+
+
+def check_not_running(volume: str) -> None:
+    """Raises `FailedPrecondition` if a page of this process is restoring a volume."""
+    for restore in _running:
+        if volume in restore.volumes:
+            raise FailedPrecondition(f"volume {volume} is being restored", restore.progress["step"], "wait for its end")
+
+
+def is_any_running() -> bool:
+    """Returns whether this process must stay for a restore."""
+    return bool(_running)
+
+
+async def cancel_all() -> None:
+    """Ends the restores, as Ctrl-C ends the command."""
+    tasks = [restore.task for restore in _running]
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
