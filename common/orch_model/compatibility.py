@@ -26,6 +26,8 @@ AGENT_PROTOCOL_VERSION: Final = 3
 TEAMS_PROTOCOL_VERSION: Final = 3
 #: The first protocol version whose nodes save and restore backups.
 BACKUPS_PROTOCOL_VERSION: Final = 3
+#: The first protocol version whose nodes keep the logs of deleted tasks.
+KEPT_LOGS_PROTOCOL_VERSION: Final = 3
 #: Tells a manager of 0.1.0, in `NodeDescription.policies`, that a node gives every task a user namespace.
 USERNS_POLICY: Final = "userns-default"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")

@@ -43,6 +43,7 @@ from orch_agent.ingress.service import Ingress
 from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.local_control.events import ContainerEventRecorder
 from orch_agent.local_control.view import LocalView
+from orch_agent.logs.log_store import LogStore
 from orch_agent.network.data_path import DataPath
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.peer_health import PeerMonitor
@@ -204,7 +205,18 @@ class Agent:
         self._mount_points = MountPoints(self._options.run_dir / "mounts")
         self._in_use = InUse(self._node, lambda: self._worker, self._containers, self._mount_points)
         self._records = TaskRecords(self._options.run_dir / "tasks")
+        self._logs = LogStore(
+            self._options.state_dir / "logs",
+            self._options.log_retention,
+            self._membership.cluster_id,
+            lambda: self._records.policy.teams,
+            self._is_log_open,
+        )
         self._reporter = StatusReporter()
+
+    def _is_log_open(self, key: str) -> bool:
+        controller = self._worker.controllers.get(key)
+        return key in self._containers.records or (controller is not None and not controller.is_cleaned_up)
 
     def _create_links(self) -> None:
         runtime_socket = self._options.runtime_root / "runtime.sock"
@@ -291,7 +303,7 @@ class Agent:
             containers=self._containers,
             mount_points=self._mount_points,
             volume_users=self._in_use.volume_users,
-            log_dir=self._options.state_dir / "logs",
+            logs=self._logs,
         )
         mounter = TaskMounter(
             node=self._node,
@@ -333,7 +345,7 @@ class Agent:
         snapshotter = RsyncSnapshotter(self._volumes, freezer)
         return RelayServer(
             node_id=self._membership.node_id,
-            logs=LogStreams(self._node, context.storage, controllers),
+            logs=LogStreams(self._node, self._logs, self._assigned_objects, controllers),
             images=ImageStreams(
                 node=self._node,
                 images=self._images,
@@ -411,6 +423,7 @@ class Agent:
                 group.create_task(self._build_callbacks.run())
                 group.create_task(self._collection.run())
                 group.create_task(self._usage.run())
+                group.create_task(self._logs.run(lambda: self._worker.has_adopted_tasks))
                 group.create_task(self.local_view.events.history.run())
                 group.create_task(self._worker.sweep())
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
@@ -457,6 +470,10 @@ class Agent:
     def kept_container_names(self) -> list[str]:
         """Returns the standalone containers that have files on this node."""
         return sorted(container.name for container in list(self._containers.records.values()))
+
+    async def remove_service_logs(self) -> None:
+        """Deletes all logs but those of standalone containers."""
+        await asyncio.to_thread(self._logs.remove_all_but, set(self._containers.records))
 
     async def remove_kernel_state(self, *, force: bool) -> list[str]:
         """Stops the network process, the supervisor and the keeper, and removes their state. Returns any errors."""

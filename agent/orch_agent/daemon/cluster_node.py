@@ -251,6 +251,7 @@ class ClusterNode:
         obsolete = ["manager", "uploads", "finished-jobs", "usage"]
         if kept := self.agent.kept_container_names():
             notes.append(f"the files of these containers become volumes in the node's next cluster: {', '.join(kept)}")
+            await self.agent.remove_service_logs()
         else:
             obsolete += ["logs", "snapshots"]
         for directory in obsolete:

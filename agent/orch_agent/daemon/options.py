@@ -7,8 +7,9 @@ import os
 import re
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from orch_agent.gateway.page_socket import PageOptions
 from orch_agent.host.cdi import DEFAULT_DIRECTORIES
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
+from orch_agent.logs.log_retention import Retention
 from orch_agent.rootless import directories
 from orch_model.access import privileges
 from orch_model.cluster_settings import LOCAL_CLIENTS_VARIABLE
@@ -28,6 +30,7 @@ from orch_proto.types_pb2 import GenericResource
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
 from orch_runtime.names import SCOPE_VARIABLE
+from orch_support.units import format_duration_ms, format_size_bytes, parse_duration_ms, parse_size_bytes
 
 GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
 CDI_DIRS_VARIABLE = "ORCHD_CDI_DIRS"
@@ -35,6 +38,8 @@ DENY_VARIABLE = "ORCHD_DENY"
 DOCKER_TLS_VARIABLE = "ORCHD_DOCKER_TLS"
 DOCKER_TLS_NAMES_VARIABLE = "ORCHD_DOCKER_TLS_NAMES"
 FORWARDING_VARIABLE = "ORCHD_FORWARDING"
+KEEP_LOGS_VARIABLE = "ORCHD_KEEP_LOGS"
+KEEP_LOGS_SIZE_VARIABLE = "ORCHD_KEEP_LOGS_SIZE"
 USERNS_VARIABLE = "ORCHD_USERNS"
 
 
@@ -62,6 +67,7 @@ class DaemonOptions:
     generic_resources: tuple[GenericResource, ...] = ()
     cdi_dirs: tuple[str, ...] = ()
     image_gc: Watermarks | None = None
+    log_retention: Retention = field(default_factory=Retention)
     scope: ContainerScope | None = None
     docker_tls: Address | None = None
     docker_tls_names: tuple[str, ...] = ()
@@ -158,6 +164,35 @@ def _add_docker_options(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         help="a DNS name or address that Docker clients use, besides the node's own; may be repeated; adds to the "
         f"space-separated list in {DOCKER_TLS_NAMES_VARIABLE}",
+    )
+
+
+def _positive(parse: Callable[[str], int], text: str) -> int:
+    try:
+        value = parse(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    if not value:
+        raise argparse.ArgumentTypeError("it must be more than 0")
+    return value
+
+
+def _add_retention_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--keep-logs",
+        type=partial(_positive, parse_duration_ms),
+        default=os.environ.get(KEEP_LOGS_VARIABLE) or defaults.LOG_KEEP_MS,
+        metavar="DURATION",
+        help=f"how long to keep the output of tasks (default {format_duration_ms(defaults.LOG_KEEP_MS)}); "
+        f"also set by {KEEP_LOGS_VARIABLE}",
+    )
+    parser.add_argument(
+        "--keep-logs-size",
+        type=partial(_positive, parse_size_bytes),
+        default=os.environ.get(KEEP_LOGS_SIZE_VARIABLE) or 0,
+        metavar="SIZE",
+        help=f"how much of it to keep while the disk has room (default: {defaults.LOG_BUDGET_PERCENT} per cent of the "
+        f"disk, at most {format_size_bytes(defaults.LOG_BUDGET_BYTES)}); also set by {KEEP_LOGS_SIZE_VARIABLE}",
     )
 
 
@@ -297,6 +332,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="CIDR,CIDR",
         help=f"further clients that may use routes in .localhost and .internal; also set by {LOCAL_CLIENTS_VARIABLE}",
     )
+    _add_retention_options(parser)
     _add_docker_options(parser)
     _add_page_options(parser)
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
@@ -323,6 +359,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if allowed:
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
     values["page"] = _page_options(parser, values)
+    values["log_retention"] = Retention(values.pop("keep_logs"), values.pop("keep_logs_size"))
     as_root = os.geteuid() == 0
     if values["state_dir"] is None:
         values["state_dir"] = Path("/var/lib/orch") if as_root else directories.state_dir(os.environ)

@@ -11,10 +11,19 @@ from orch_proto.node_pb2 import LogLine
 _CHUNK_LINES: Final = 500
 
 
-async def merge_by_time(streams: Sequence[AsyncIterator[list[LogLine]]]) -> AsyncIterator[list[LogLine]]:
-    """Yields the lines of all streams, oldest first. Buffers one chunk per stream."""
+async def merge_by_time(
+    streams: Sequence[AsyncIterator[list[LogLine]]], starts_ns: Sequence[int]
+) -> AsyncIterator[list[LogLine]]:
+    """Yields the lines of all streams, oldest first.
+
+    A stream is not read before the merge reaches its start. So only tasks that ran at the same time have an open file
+    and a chunk in memory.
+    """
     # For each stream: the time of its next line, its number, that line's position, and its current chunk.
-    heads: list[tuple[int, int, int, list[LogLine]]] = []
+    heads: list[tuple[int, int, int, list[LogLine]]] = [
+        (at_ns, number, 0, []) for number, at_ns in enumerate(starts_ns)
+    ]
+    heapq.heapify(heads)
 
     async def push(number: int, position: int, lines: list[LogLine]) -> None:
         """Pushes a stream's next line onto the heap. ``position`` is an index into its current chunk."""
@@ -26,11 +35,12 @@ async def merge_by_time(streams: Sequence[AsyncIterator[list[LogLine]]]) -> Asyn
             lines = following
         heapq.heappush(heads, (lines[position].timestamp_unix_ns, number, position, lines))
 
-    for number in range(len(streams)):
-        await push(number, 0, [])
     chunk: list[LogLine] = []
     while heads:
         _, number, position, lines = heapq.heappop(heads)
+        if not lines:
+            await push(number, 0, [])
+            continue
         chunk.append(lines[position])
         await push(number, position + 1, lines)
         if len(chunk) == _CHUNK_LINES:

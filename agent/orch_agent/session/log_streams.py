@@ -3,39 +3,52 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
+import copy
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
 
+from orch_agent.assignments import AssignedObjects
 from orch_agent.client_stream import ClientStream
+from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
-from orch_agent.logs import log_reader as container_logs
+from orch_agent.logs.log_lookup import FoundLog, find_logs
 from orch_agent.logs.log_order import merge_by_time
+from orch_agent.logs.log_reader import stream_records
+from orch_agent.logs.log_store import LogStore
 from orch_agent.task.controller import TaskController
-from orch_agent.task.storage import TaskStorage
 from orch_model.access.paths import is_task_id
 from orch_model.templates.placeholders import NodeFacts, container_key
+from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_rpc.batching import log_batches
 from orch_support.cancellation import TaskGroup
+from orch_support.waiting import wait_for_event
 
-LOG_QUEUE_CHUNKS = 16
+_PULSE_S = defaults.LOG_SILENCE_MS / 5000
 
 
 class LogStreams:
     """Serves the call for logs. `controllers` is a live view of the node's tasks by ID."""
 
     def __init__(
-        self, node: Callable[[], NodeFacts], storage: TaskStorage, controllers: Mapping[str, TaskController]
+        self,
+        node: Callable[[], NodeFacts],
+        store: LogStore,
+        assigned: Callable[[], AssignedObjects],
+        controllers: Mapping[str, TaskController],
     ) -> None:
         self._node = node
-        self._storage = storage
+        self._store = store
+        self._assigned = assigned
         self._controllers = controllers
 
-    async def serve(self, call: calls.LogsCall, client: ClientStream) -> None:
-        """Sends the requested lines, until they end or the client leaves."""
+    async def serve(self, call: calls.LogsCall, client: ClientStream, caller: str) -> None:
+        """Sends the requested lines, until they end or the client leaves. The calls of a `caller` share its turns."""
         if not all(map(is_task_id, call.task_ids)):
             raise RelayFailed("INVALID_ARGUMENT", "cannot read logs: a task ID is not valid; list tasks with orch ps")
         listening = asyncio.create_task(_until_cancelled(client), name="logs-caller")
-        forwarding = asyncio.create_task(self._forward_logs(call, client), name="logs-lines")
+        forwarding = asyncio.create_task(self._forward_logs(call, client, caller), name="logs-lines")
         try:
             # A client may disconnect while it is following a task that writes nothing.
             await asyncio.wait({listening, forwarding}, return_when=asyncio.FIRST_COMPLETED)
@@ -48,47 +61,81 @@ class LogStreams:
             forwarding.cancel()
             await asyncio.gather(listening, forwarding, return_exceptions=True)
 
-    async def _forward_logs(self, call: calls.LogsCall, client: ClientStream) -> None:
-        if not call.options.follow:
-            async for lines in merge_by_time([self._task_lines(task_id, call.options) for task_id in call.task_ids]):
-                for batch in log_batches(lines):
-                    await client.send(calls.RelayOutput(log_lines=batch))
-            return
-        # Merging by time would wait for a silent task, so followed lines are sent as they come. None ends a log.
-        queue: asyncio.Queue[calls.LogLines | None] = asyncio.Queue(LOG_QUEUE_CHUNKS)
+    async def _forward_logs(self, call: calls.LogsCall, client: ClientStream, caller: str) -> None:
+        task_ids = {self._key(task_id): task_id for task_id in call.task_ids}
+        # While following, the manager asks for each new task in a call of its own.
+        left_out = set(self._controllers) if call.options.follow else set()
+        found = await run_for_client(caller, partial(find_logs, self._store, call, self._node().id, task_ids, left_out))
+        answer = _Answer(self._node(), call.options, client, caller)
+        followed = {}
+        for task_id in call.task_ids:
+            controller = self._controllers.get(task_id)
+            if call.options.follow and controller is not None and not controller.output_closed.is_set():
+                followed[task_id] = controller.output_closed
+        is_read = asyncio.Event()
         async with TaskGroup() as group:
-            for task_id in call.task_ids:
-                group.create_task(self._read_log(task_id, call.options, queue))
-            ended = 0
-            while ended < len(call.task_ids):
-                chunk = await queue.get()
-                if chunk is None:
-                    ended += 1
-                else:
-                    await client.send(calls.RelayOutput(log_lines=chunk))
+            if call.wants_summary:
+                await client.send(calls.RelayOutput(log_lines=calls.LogLines(summary=found.summary)))
+                group.create_task(_send_signs_of_life(client, is_read))
+            tails = [tail for logs in found.groups async for tail in answer.share_tail(logs, followed)]
+            await answer.send_in_order([(log, count) for log, count in tails if log.task_id not in followed])
+            is_read.set()
+            # Merging by time would wait for a silent task, so followed lines are sent as they come.
+            for log, count in tails:
+                if log.task_id in followed:
+                    group.create_task(answer.send(answer.lines(log, count, followed[log.task_id])))
 
-    async def _read_log(
-        self, task_id: str, options: calls.LogsOptions, queue: asyncio.Queue[calls.LogLines | None]
-    ) -> None:
-        async for lines in self._task_lines(task_id, options):
-            for batch in log_batches(lines):
-                await queue.put(batch)
-        await queue.put(None)
-
-    async def _task_lines(self, task_id: str, options: calls.LogsOptions) -> AsyncIterator[list[calls.LogLine]]:
-        """Yields a task's log lines in chunks."""
+    def _key(self, task_id: str) -> str:
         controller = self._controllers.get(task_id)
-        output_closed = controller.output_closed if controller is not None else None
-        task = controller.task if controller is not None else None
-        path = self._storage.log_path(container_key(task) if task is not None else task_id)
-        async for records in container_logs.stream_records(path, options, output_closed):
+        task = controller.task if controller is not None else self._assigned().tasks.get(task_id)
+        return container_key(task) if task is not None else task_id
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    """Reads and sends the lines for one call."""
+
+    node: NodeFacts
+    options: calls.LogsOptions
+    client: ClientStream
+    caller: str
+
+    async def share_tail(self, logs: list[FoundLog], followed: Collection[str]) -> AsyncIterator[tuple[FoundLog, int]]:
+        """Yields logs with the length of their tails. A running task gets it all, and others what is left."""
+        left = self.options.tail_lines
+        for log in logs:
+            if log.is_open or log.task_id in followed:
+                yield log, self.options.tail_lines
+            elif left:
+                yield log, left
+            if left > 0 and log is not logs[-1]:
+                counts = [len(lines) async for lines in self.lines(log, left)]
+                left = max(0, left - sum(counts))
+
+    async def send_in_order(self, tails: list[tuple[FoundLog, int]]) -> None:
+        """Sends the lines that exist now."""
+        streams = [self.lines(log, count) for log, count in tails]
+        await self.send(merge_by_time(streams, [log.origin.created_unix_ms * 1_000_000 for log, _ in tails]))
+
+    async def send(self, chunks: AsyncIterator[list[calls.LogLine]]) -> None:
+        async for lines in chunks:
+            for batch in log_batches(lines):
+                await self.client.send(calls.RelayOutput(log_lines=batch))
+
+    async def lines(
+        self, log: FoundLog, tail_lines: int, output_closed: asyncio.Event | None = None
+    ) -> AsyncIterator[list[calls.LogLine]]:
+        """Yields a log's lines in chunks. With `output_closed`, it follows the log until that is set."""
+        options = copy.deepcopy(self.options)
+        options.tail_lines = tail_lines
+        async for records in stream_records(log.path, options, output_closed, self.caller):
             yield [
                 calls.LogLine(
-                    task_id=task_id,
-                    service_name=task.service_name if task is not None else "",
-                    slot=task.slot if task is not None else 0,
-                    node_id=self._node().id,
-                    node_hostname=self._node().hostname,
+                    task_id=log.task_id,
+                    service_name=log.origin.service_name,
+                    slot=log.origin.slot,
+                    node_id=self.node.id,
+                    node_hostname=self.node.hostname,
                     timestamp_unix_ns=record.timestamp_unix_ns,
                     stream=record.stream,
                     line=record.line,
@@ -96,6 +143,15 @@ class LogStreams:
                 )
                 for record in records
             ]
+
+
+async def _send_signs_of_life(client: ClientStream, is_read: asyncio.Event) -> None:
+    """Lets the manager tell a long search from a node that hangs."""
+    while True:
+        await wait_for_event(is_read, _PULSE_S)
+        if is_read.is_set():
+            return
+        await client.send(calls.RelayOutput(log_lines=calls.LogLines()))
 
 
 async def _until_cancelled(client: ClientStream) -> None:

@@ -106,7 +106,7 @@ class RelayServer:
         scope = ImageScope(call.team, tuple(reserved))
         match call.WhichOneof("call"):
             case "logs":
-                await self._logs.serve(call.logs, client)
+                await self._logs.serve(call.logs, client, call.client)
             case "image_load" | "image_import" | "image_commit" | "image_pull" | "image_push":
                 await self._images.run_job(call, client, scope)
             case "image_save":

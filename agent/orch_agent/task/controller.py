@@ -536,7 +536,7 @@ class TaskController:
         self.status.error = str(failure)
         self.status.reason = failure.reason
         if has_started:
-            self.status.output = last_output(self._context.storage.log_path(container_key(self.task)))
+            self.status.output = last_output(self._context.storage.logs.path(container_key(self.task)))
         self._finish(state, "failed" if has_started else "rejected")
 
     def _finish(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
@@ -547,7 +547,7 @@ class TaskController:
         self._is_written = self._context.records.try_write_status(self.task.id, self.status)
 
     async def _clean_up(self) -> None:
-        """Removes the container and its root file system. The log and record stay while the task is assigned."""
+        """Removes the container and its root file system. The record stays while the task is assigned."""
         async with self._device_hooks.deleting() if self._device_hooks else nullcontext():
             await self._delete_container()
         await self._context.preparer.release(self.task)

@@ -211,7 +211,7 @@ class TaskPreparer:
             userns.shift_files((bind.source for bind in binds), shift)
             images = [mounted[mount.target] for mount in image_mounts(task.spec.container)]
             task_mounts = tuple(userns.idmapped(mount, images) for mount in task_mounts)
-        self._storage.log_path(container_key(task)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._storage.logs.create(task)
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
@@ -252,7 +252,7 @@ class TaskPreparer:
                 config=config,
                 rootfs=prepared_files.rootfs,
                 netns_path=netns_path,
-                log=log_options(task, self._storage.log_path(container_key(task))),
+                log=log_options(task, self._storage.logs.path(container_key(task)), self._storage.logs.files_per_log),
                 user=user_of(spec, image),
                 init=spec.init,
                 stdin=spec.open_stdin,

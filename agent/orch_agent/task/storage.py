@@ -1,6 +1,6 @@
-"""Decides how long the writable layers, logs and anonymous volumes of tasks stay on this node.
+"""Decides how long the writable layers and anonymous volumes of tasks stay on this node.
 
-A service's task loses its layer and anonymous volumes when it ends, and its log when it is no longer assigned.
+A service's task loses its layer and anonymous volumes when it ends. Its log stays; see `orch_agent.logs`.
 A standalone container keeps them all between its runs; see `kept_containers`.
 """
 
@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 
 from orch_agent.assignments import AssignedObjects
+from orch_agent.logs.log_store import LogStore
 from orch_agent.task.kept_containers import KeptContainer, KeptContainers
 from orch_agent.task.orphans import check_not_orphaned, move_to_volume
-from orch_agent.task.setup import files
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeInUse, VolumeNotFound, VolumeStore
 from orch_images.layers.snapshots import Snapshots
@@ -33,9 +33,8 @@ class TaskStorage:
     Args:
         node: returns this node.
         assigned: returns the current assignments.
-        snapshots, volumes, containers, mount_points: the node's stores.
+        snapshots, volumes, containers, mount_points, logs: the node's stores.
         volume_users: returns the tasks and containers that use a volume.
-        log_dir: the directory for container logs.
     """
 
     def __init__(
@@ -48,7 +47,7 @@ class TaskStorage:
         containers: KeptContainers,
         mount_points: MountPoints,
         volume_users: Callable[[str], list[str]],
-        log_dir: Path,
+        logs: LogStore,
     ) -> None:
         self._node = node
         self._assigned = assigned
@@ -57,12 +56,7 @@ class TaskStorage:
         self.containers = containers
         self._mount_points = mount_points
         self._volume_users = volume_users
-        self._log_dir = log_dir
-
-    def log_path(self, key: str) -> Path:
-        """Returns the path of the current log file for a `container_key`, or for the ID of an assigned task."""
-        task = self._assigned().tasks.get(key)
-        return self._log_dir / (container_key(task) if task else key) / "container.log"
+        self.logs = logs
 
     def writable_layer(self, task: objects.Task) -> Path:
         """Returns the directory of a prepared task's writable layer."""
@@ -110,25 +104,15 @@ class TaskStorage:
         """Removes the root file systems of tasks that are not alive. Those of standalone containers stay."""
         self.snapshots.sweep({*live, *self.containers.records})
 
-    def sweep_logs(self, known: Collection[str]) -> None:
-        """Removes the logs of tasks that the leader no longer knows."""
-        if self._log_dir.exists():
-            for directory in self._log_dir.iterdir():
-                if directory.name not in known and directory.name not in self.containers.records:
-                    files.remove_task_files(directory)
-
-    def forget(self, task_id: str) -> None:
-        """Removes the log of a task that is no longer assigned."""
-        files.remove_task_files(self._log_dir / task_id)
-
     def _delete_container(self, assigned_in: str, removed: Collection[str], key: str, container: KeptContainer) -> None:
         if container.assigned_in != assigned_in and key not in removed:
             # This leader knows nothing of the container, so it may come from a backup that lacks it.
-            parts = {"layer": self.snapshots.upper(key).parent, "log": self._log_dir / key}
+            parts = {"layer": self.snapshots.upper(key).parent, "log": self.logs.path(key).parent}
             move_to_volume(key, container.name, parts, self.volumes)
+            self.logs.remove(key)
             return
         self.snapshots.remove(key)
-        self.forget(key)
+        self.logs.remove(key)
         if container.auto_remove:
             self._remove_anonymous_volumes(key, self._volume_users)
 

@@ -164,6 +164,7 @@ class Worker:
     def _start_or_update(self, task_ids: Iterable[str]) -> None:
         for task_id in task_ids:
             task = self.assigned.tasks[task_id]
+            self._storage.logs.note(task)
             controller = self.controllers.get(task_id)
             if controller is not None:
                 self.on_updated(controller.task, task)
@@ -188,7 +189,6 @@ class Worker:
                 self._reporter.report(task_id, controller.status)
         self._retain_containers()
         known = {*self.assigned.tasks, *self.controllers}
-        self._group.create_task(asyncio.to_thread(self._storage.sweep_logs, known))
         self._group.create_task(asyncio.to_thread(self._context.finished_jobs.retain, known))
 
     def _retain_containers(self) -> None:
@@ -257,7 +257,6 @@ class Worker:
     def _remove_files(self, task_id: str) -> None:
         self._records.forget(task_id)
         self._context.finished_jobs.discard(task_id)
-        self._storage.forget(task_id)
 
     # ---- without a leader --------------------------------------------------------------------------
 

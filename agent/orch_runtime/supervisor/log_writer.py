@@ -16,6 +16,7 @@ import re
 import time
 
 from orch_kernel.loop import EDGE_READ
+from orch_runtime.log_expiry import mark_expired
 from orch_runtime.pipe_server import peek, unread_bytes
 from orch_runtime.supervisor.journald import JournalStream
 from orch_runtime.supervisor.output_pipe import CONGESTION_RETRY_S, OutputPipe
@@ -56,6 +57,7 @@ class LogFile:
 
     def _rotate(self) -> None:
         self.close()
+        mark_expired(self._path if self._max_files == 1 else f"{self._path}.{self._max_files - 1}")
         for number in range(self._max_files - 1, 0, -1):
             older = f"{self._path}.{number}"
             newer = self._path if number == 1 else f"{self._path}.{number - 1}"

@@ -101,10 +101,10 @@ def is_supported_log_option(driver: str, option: str) -> bool:
     return option in ("max-size", "max-file") or (driver, option) == ("journald", "tag")
 
 
-def log_limits(driver: LogDriver) -> tuple[int, int] | None:
+def log_limits(driver: LogDriver, automatic_files: int = defaults.LOG_MAX_FILES) -> tuple[int, int] | None:
     """Returns the size of a log file in bytes and the number of files, or None if the task keeps no log.
 
-    Both are lowered to fit the limits of a node.
+    Both are lowered to fit the limits of a node. `automatic_files` applies if neither is set.
 
     Raises:
         ValueError: the driver or an option is not valid.
@@ -116,8 +116,9 @@ def log_limits(driver: LogDriver) -> tuple[int, int] | None:
     if driver.name == "none":
         return None
     size_bytes = defaults.LOG_MAX_SIZE_BYTES
-    files = defaults.LOG_MAX_FILES
+    files = automatic_files
     if (size := driver.options.get("max-size", "")) not in UNSET_LOG_OPTION:
+        files = defaults.LOG_MAX_FILES
         try:
             size_bytes = parse_size_bytes(size)
         except ValueError as error:

@@ -1,18 +1,29 @@
-"""Resolves a logs request to the tasks whose output should be read."""
+"""Resolves a logs request to tasks, and to selectors with which nodes find the logs of earlier ones."""
 
 from __future__ import annotations
 
-from orch_manager.authorization.lookup import find_target, resolve
+from contextlib import suppress
+
+from orch_manager.authorization.lookup import find_target, names_slot, resolve
 from orch_manager.state import task_states
+from orch_manager.state.owners import all_teams
+from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
-from orch_model.services.modes import is_standalone
+from orch_model.access.teams import team_identity
+from orch_model.name_resolution import may_be_id
+from orch_model.services.modes import is_standalone, slot_of
 from orch_proto.control_pb2 import LogsRequest
-from orch_proto.objects_pb2 import Service, Stack, Task
-from orch_rpc.errors import InvalidArgument
+from orch_proto.node_pb2 import LogSelector
+from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import InvalidArgument, NotFound
+from orch_support.text import is_decimal
 
 
 class LogTargets:
-    """The targets of a logs request. They are tracked by ID, so a new service with the same name is not included.
+    """The targets of a logs request, among what the current caller may read.
+
+    A name includes the earlier services with that name. Following does not include later ones.
 
     Args:
         reader: the cluster state.
@@ -20,7 +31,6 @@ class LogTargets:
 
     Raises:
         InvalidArgument: a target is missing or ambiguous.
-        NotFound: a target does not exist.
     """
 
     def __init__(self, reader: StoreReader, request: LogsRequest) -> None:
@@ -28,26 +38,92 @@ class LogTargets:
             raise InvalidArgument("cannot show logs", "no service, task or stack was specified", "run orch logs NAME")
         self._reader = reader
         self._follow = request.options.follow
-        self._stack_id = resolve(reader, Stack, request.stack).id if request.stack else ""
+        #: Limits every selector that does not have the ID of a service that the caller may read.
+        self._owner = team_identity(all_teams(reader), current_call().caller.team)
+        self._stack_id = ""
         self._service_ids: set[str] = set()
         self._task_ids: set[str] = set()
-        for target in request.targets:
-            service_id, tasks = find_target(reader, target)
-            if tasks and is_standalone(tasks[0]):
-                # The runs of a container share one log, so one of them is read.
-                runs = reader.find(Task, service_id=tasks[0].service_id)
-                run = task_states.last_placed(tasks) or task_states.last_placed(runs) or tasks[0]
-                self._task_ids.add(run.id)
-            elif service_id:
-                self._service_ids.add(service_id)
-            else:
-                self._task_ids.update(task.id for task in tasks)
-        self._taken: set[str] = set()
+        #: The tasks that `take` has returned.
+        self.taken: set[str] = set()
+        self.selectors: list[LogSelector] = []
+        #: For each target that only nodes can know: the positions of its selectors, and the error if none matches.
+        self.unknown: list[tuple[range, NotFound]] = []
+        #: When each of the stacks and services behind the selectors was created.
+        self.created_unix_ms: list[int] = []
+        if request.stack:
+            self._add_stack(request.stack)
+        for target in dict.fromkeys(request.targets):
+            try:
+                self._add_target(target)
+            except NotFound as error:
+                self._add_unknown(self._guesses(target), error)
+
+    def _add_stack(self, reference: str) -> None:
+        try:
+            stack = resolve(self._reader, Stack, reference)
+        except NotFound as error:
+            self._add_unknown([LogSelector(stack=reference, owner=self._owner)], error)
+            return
+        self._stack_id = stack.id
+        self.created_unix_ms.append(stack.meta.created_at_unix_ms)
+        self.selectors.append(LogSelector(stack=name_of(stack), owner=self._owner))
+        self.selectors += [LogSelector(service_id=each.id) for each in self._reader.find(Service, stack_id=stack.id)]
+
+    def _add_target(self, target: str) -> None:
+        service_id, tasks = find_target(self._reader, target)
+        if tasks and is_standalone(tasks[0]):
+            # The runs of a container share one log, so one of them is read.
+            runs = self._reader.find(Task, service_id=tasks[0].service_id)
+            run = task_states.last_placed(tasks) or task_states.last_placed(runs) or tasks[0]
+            self._task_ids.add(run.id)
+        elif service_id:
+            self._service_ids.add(service_id)
+            self.selectors += self._of_service(service_id, target)
+        else:
+            self._task_ids.update(task.id for task in tasks)
+            if tasks and names_slot(target, tasks[0]):
+                self.selectors += self._of_service(tasks[0].service_id, target, str(slot_of(tasks[0])))
+
+    def _of_service(self, service_id: str, reference: str, slot: str = "", id_prefix: str = "") -> list[LogSelector]:
+        service = self._reader.get(Service, service_id)
+        if service is None:
+            return []
+        self.created_unix_ms.append(service.meta.created_at_unix_ms)
+        by_id = LogSelector(service_id=service_id, slot=slot, id_prefix=id_prefix)
+        if may_be_id(reference) and service_id.startswith(reference):
+            return [by_id]
+        return [by_id, LogSelector(service_name=name_of(service), slot=slot, id_prefix=id_prefix, owner=self._owner)]
+
+    def _guesses(self, target: str) -> list[LogSelector]:
+        """Returns the selectors for what no longer exists: an ID, ``SERVICE``, ``SERVICE.SLOT`` or a task's name."""
+        guesses = [LogSelector(service_name=target, owner=self._owner)]
+        if may_be_id(target):
+            guesses.append(LogSelector(id_prefix=target, owner=self._owner))
+        name, _, slot = target.partition(".")
+        head, _, id_prefix = slot.rpartition(".")
+        if head and may_be_id(id_prefix):
+            slot = head
+        else:
+            id_prefix = ""
+        if not name or not slot:
+            return guesses
+        if not is_decimal(slot):
+            with suppress(NotFound):
+                slot = resolve(self._reader, Node, slot).id
+        try:
+            return guesses + self._of_service(resolve(self._reader, Service, name).id, name, slot, id_prefix)
+        except NotFound:
+            return [*guesses, LogSelector(service_name=name, slot=slot, id_prefix=id_prefix, owner=self._owner)]
+
+    def _add_unknown(self, selectors: list[LogSelector], error: NotFound) -> None:
+        start = len(self.selectors)
+        self.selectors += selectors
+        self.unknown.append((range(start, len(self.selectors)), error))
 
     def take(self) -> list[Task]:
         """Returns the tasks that have become readable since the last call."""
         new = [task for task in self._untaken() if self._is_readable(task)]
-        self._taken.update(task.id for task in new)
+        self.taken.update(task.id for task in new)
         return new
 
     @property
@@ -75,4 +151,4 @@ class LogTargets:
             if task := self._reader.get(Task, task_id):
                 found.append(task)
         unique = {task.id: task for task in found}
-        return [task for task in unique.values() if task.id not in self._taken]
+        return [task for task in unique.values() if task.id not in self.taken]

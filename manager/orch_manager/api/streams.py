@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from typing import Any, Final
+from contextlib import aclosing
+from typing import Any
 
+from orch_manager.api.log_stream import LogStream
 from orch_manager.api.log_targets import LogTargets
 from orch_manager.api.threads import in_thread
 from orch_manager.authorization.image_scope import confine_image_call
@@ -14,7 +15,6 @@ from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.scope import check_again
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import Relay, RelayBroker
-from orch_manager.relay.log_merge import LineMerger
 from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
 from orch_manager.state.image_sources import record_source
@@ -23,27 +23,17 @@ from orch_manager.state.owners import team_of
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_manager.upgrade.old_nodes import check_nodes_know_team
-from orch_model.log_cursor import LogCursor
 from orch_model.nodes import FILE_CALLS
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone, is_stopped, start_command
 from orch_proto.control_pb2 import LogsRequest
-from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
-from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Stack, Task
+from orch_proto.node_pb2 import CallError, LogLines, RelayCall, RelayOutput
+from orch_proto.objects_pb2 import Node, Service, Task
 from orch_rpc.audit_wording import node_call_action, task_action
 from orch_rpc.authorization import current_call
-from orch_rpc.batching import log_batches
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable
-from orch_support.clock import now_unix_ms
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError
 
 _Context = Any
-#: Holds the lines of nodes, the ID of each node whose stream has ended, and None when there may be new tasks.
-_LogQueue = asyncio.Queue[tuple[str, list[LogLine]] | str | None]
-#: The number of log batches buffered for a slow client.
-_QUEUE_BATCHES: Final = 64
-_LINES_PER_TURN: Final = 4000
-#: The shortest time between two checks for new tasks, or for a node, while following logs.
-_POLL_S: Final = 0.5
 
 
 class StreamApi:
@@ -65,132 +55,15 @@ class StreamApi:
     # ---- logs ----------------------------------------------------------------------------------------
 
     async def logs(self, request: LogsRequest) -> AsyncIterator[LogLines]:
-        """Streams task logs in approximate time order. An unreachable node produces a notice instead of an error.
-
-        Following a service or stack includes tasks created later, until it is removed.
-        """
+        """Streams the lines of tasks, including those that no longer exist."""
         targets = await in_thread(self._store, lambda: LogTargets(self._store, request))
-        term = self._store.engine.status().term
-        options = LogsOptions()
-        options.CopyFrom(request.options)
-        queue: _LogQueue = asyncio.Queue(maxsize=_QUEUE_BATCHES)
-        merger = LineMerger()
-        readers: set[asyncio.Task[None]] = set()
-
-        def start_readers() -> None:
-            if self._store.engine.status().term != term:
-                # The nodes have moved to the new leader, so no more lines would arrive here.
-                raise Unavailable("cannot follow the logs", "the leader has changed", "repeat the command")
-            by_node: dict[str, list[str]] = {}
-            for task in targets.take():
-                by_node.setdefault(task.node_id, []).append(task.id)
-            for node_id, task_ids in by_node.items():
-                merger.add_stream(node_id)
-                cursor = LogCursor(LogsRequest(options=options), now_unix_ms())
-                reading = self._read_node(node_id, sorted(task_ids), cursor, targets, queue)
-                reader = asyncio.create_task(reading, name="logs-of-node")
-                readers.add(reader)
-                reader.add_done_callback(readers.discard)
-
-        async def report_changes() -> None:
-            while not signal.closed:
-                await signal.wait()
-                await queue.put(None)
-                await asyncio.sleep(_POLL_S)
-
-        async def report_elections() -> None:
-            async for _ in self._store.engine.leadership():
-                await queue.put(None)
-
-        signal = self._store.signal(Task, Service, Stack)
-        try:
-            start_readers()
-            options.tail_lines = -1  # tasks that start later are shown in full
-            if options.follow:
-                readers |= {asyncio.create_task(report_changes()), asyncio.create_task(report_elections())}
-            while not merger.finished or targets.may_grow:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(merger.wait_s()):
-                        item = await queue.get()
-                    if item is None:
-                        start_readers()
-                    elif isinstance(item, str):
-                        merger.finish(item)
-                    else:
-                        node_id, lines = item
-                        merger.add(node_id, map(self._named, lines))
-                for batch in log_batches(merger.take()):
-                    yield batch
-        finally:
-            signal.close()
-            for reader in readers:
-                reader.cancel()
-            await asyncio.gather(*readers, return_exceptions=True)
-
-    async def _read_node(
-        self, node_id: str, task_ids: list[str], cursor: LogCursor, targets: LogTargets, queue: _LogQueue
-    ) -> None:
-        """Queues a node's lines, and then its ID. Followed logs resume when the node returns from an outage."""
-        options = cursor.next_request().options
-        is_noted = False
-        # After an election the caller may reconnect before the node does.
-        if options.follow and self._broker.is_awaited(node_id):
-            await queue.put((node_id, [self._note(node_id, "delayed until it reconnects")]))
-            while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
-                await asyncio.sleep(_POLL_S)
-        while True:
-            error = CallError()
-            try:
-                call = RelayCall(logs=LogsCall(task_ids=task_ids, options=options))
-                async with self._broker.open(node_id, call) as relay:
-                    async for output in relay.outputs():
-                        lines = output.log_lines.lines
-                        for start in range(0, len(lines), _LINES_PER_TURN):
-                            await asyncio.sleep(0)
-                            turn = lines[start : start + _LINES_PER_TURN]
-                            if options.follow:  # a resumed stream repeats some lines
-                                turn = list(filter(cursor.advance, turn))
-                            if turn:
-                                is_noted = False
-                                await queue.put((node_id, turn))
-                        error = output.error
-            except OrchError as refusal:
-                error = CallError(code=refusal.code.name, message=refusal.why or refusal.what)
-            resumes = options.follow and error.code == "UNAVAILABLE" and self._may_return(node_id, task_ids, targets)
-            if error.message and not is_noted:
-                problem = "missing until it reconnects" if resumes else "missing: " + error.message.replace("\n", ": ")
-                await queue.put((node_id, [self._note(node_id, problem)]))
-            if not resumes:
-                break
-            await asyncio.sleep(_POLL_S)
-            options = cursor.next_request().options
-            is_noted = True
-        await queue.put(node_id)
-
-    def _may_return(self, node_id: str, task_ids: list[str], targets: LogTargets) -> bool:
-        """Returns whether to wait for a node. A stream of single tasks ends when their node is marked down."""
-        node = self._store.get(Node, node_id)
-        if node is None or not any(self._store.get(Task, task_id) for task_id in task_ids):
-            return False
-        return node.status.state == NODE_STATE_READY or targets.may_grow
-
-    def _named(self, line: LogLine) -> LogLine:
-        """Fills in the service name and slot, which a restarted node no longer knows for finished tasks."""
-        if line.task_id and not line.service_name:
-            task = self._store.get(Task, line.task_id)
-            if task is not None:
-                line.service_name = task.service_name
-                line.slot = task.slot
-        return line
+        async with aclosing(LogStream(self._store, self._broker, targets, request.options).batches()) as batches:
+            async for batch in batches:
+                yield batch
 
     def _hostname(self, node_id: str) -> str:
         node = self._store.get(Node, node_id)
         return node.description.hostname if node is not None else node_id
-
-    def _note(self, node_id: str, problem: str) -> LogLine:
-        name = self._hostname(node_id)
-        text = f"logs of node {name} are {problem}"
-        return LogLine(node_id=node_id, node_hostname=name, stream="orch", line=text.encode())
 
     # ---- exec ----------------------------------------------------------------------------------------
 

@@ -62,9 +62,14 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
     if isinstance(found, Service):
         return found.id, reader.find(Task, service_id=found.id)
     assert isinstance(found, Task)
-    if any(each.startswith(target) for each in _ids_of(found)) or target.startswith(f"{found.service_name}."):
+    if not names_slot(target, found):
         return "", [found]
     return "", reader.find(Task, slot=(found.service_id, slot_of(found)))
+
+
+def names_slot(target: str, task: Task) -> bool:
+    """Returns whether a target that has led to a task stands for all tasks of its slot."""
+    return not any(each.startswith(target) for each in _ids_of(task)) and not target.startswith(f"{task.service_name}.")
 
 
 def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: str) -> StoreObject | None:

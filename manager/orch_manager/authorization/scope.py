@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextvars
 import shlex
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from orch_manager.authorization.lookup import find_target, resolve
@@ -29,7 +30,7 @@ from orch_proto.specs_pb2 import StackSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
-from orch_rpc.errors import Denial, PermissionDenied
+from orch_rpc.errors import Denial, NotFound, PermissionDenied
 from orch_rpc.method_access import Scope, method_named
 
 _Result = TypeVar("_Result")
@@ -169,10 +170,13 @@ class TeamScope:
         self._require_names(team, Volume, request.volumes)
 
     def _logs(self, team: str, request: control.LogsRequest) -> None:
+        """Checks what exists. For the rest, the handler selects only the logs that were recorded for the team."""
         if request.stack:
-            self._require_object(team, resolve(self._reader, Stack, request.stack))
+            with suppress(NotFound):
+                self._require_object(team, resolve(self._reader, Stack, request.stack))
         for target in request.targets:
-            self._target(team, target)
+            with suppress(NotFound):
+                self._target(team, target)
 
     def _exec(self, team: str, request: control.ExecRequest) -> None:
         if request.HasField("start"):

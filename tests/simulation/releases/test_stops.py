@@ -92,16 +92,11 @@ async def test_a_rollback_does_not_strand_a_stopped_service(world: Pods) -> None
 
 
 @simulated
-async def test_stopped_tasks_stay_for_their_logs_until_the_start_or_removal(world: Pods) -> None:
+async def test_a_stopped_stack_keeps_no_tasks(world: Pods) -> None:
     await world.release(web=web(1))
-    for end in (world.api.stacks.start, world.api.stacks.remove):
-        task_ids = set(world.processes)
-        await world.api.stacks.stop("shop")
-        await ops.ChangeLeader().run(world)
-        assert task_ids == {task.id for task in world.store.all(Task)}
-        await end("shop")
-        await world.settle()
-        assert task_ids.isdisjoint(task.id for task in world.store.all(Task))
+    await world.api.stacks.stop("shop")
+    await world.settle()
+    assert not world.store.all(Task)
 
 
 @pytest.mark.parametrize("deploy", [Deploy("unplaceable"), Deploy("crashes", hurry=True)], ids=str)

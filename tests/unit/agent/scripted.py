@@ -102,7 +102,15 @@ class ScriptedPreparer:
             raise self.failure
         return PreparedTask("sha256:0", REQUEST, self.health, signal.SIGTERM, self.grace_s)
 
-    def log_path(self, _task_id: str) -> Path:
+    @property
+    def logs(self) -> ScriptedPreparer:
+        """It also stands for the logs."""
+        return self
+
+    def note(self, _task: objects.Task) -> None:
+        """Does nothing."""
+
+    def path(self, _task_id: str) -> Path:
         """Returns a log that does not exist."""
         return Path("/nonexistent/log")
 

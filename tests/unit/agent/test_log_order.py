@@ -25,7 +25,9 @@ def test_lines_of_all_tasks_are_sorted_and_none_is_lost() -> None:
         outputs = [
             sorted(random_source.randrange(1000) for _ in range(random_source.choice((0, 3, 400)))) for _ in range(5)
         ]
-        joined = merge_by_time([_chunks(output, random_source) for output in outputs])
+        joined = merge_by_time(
+            [_chunks(output, random_source) for output in outputs], [min(each, default=0) for each in outputs]
+        )
         found = [line.timestamp_unix_ns async for lines in joined for line in lines]
         return found, sorted(at_ns for output in outputs for at_ns in output)
 

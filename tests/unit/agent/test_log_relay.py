@@ -11,6 +11,9 @@ from typing import Any, cast
 
 import grpc
 
+from orch_agent.assignments import AssignedObjects
+from orch_agent.logs.log_retention import Retention
+from orch_agent.logs.log_store import LogStore
 from orch_agent.session.log_streams import LogStreams
 from orch_agent.session.relay import RelayServer
 from orch_proto.dispatcher_pb2 import RelayDown
@@ -19,7 +22,7 @@ from orch_proto.node_pb2 import LogsCall, LogsOptions, RelayCall, RelayInput, Re
 from orch_proto.objects_pb2 import Task
 
 LINES = 20_000
-TASK = Task(service_name="web", slot=1)
+TASK = Task(id="t", service_name="web", slot=1)
 
 
 def serve_logs(
@@ -38,7 +41,8 @@ def serve_logs(
         nothing = cast("Any", None)
         logs = LogStreams(
             node=cast("Any", lambda: SimpleNamespace(id="n", hostname="one")),
-            storage=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
+            store=LogStore(directory, Retention(), "cluster", dict, lambda _key: True),
+            assigned=AssignedObjects,
             controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},
         )
         relay = RelayServer(
@@ -57,7 +61,8 @@ def serve_logs(
 
 def write_log(directory: Path, count: int) -> None:
     records = ({"log": f"{number}\n", "stream": "stdout", "time": "2026-01-01T00:00:00Z"} for number in range(count))
-    (directory / "log").write_text("".join(json.dumps(record) + "\n" for record in records))
+    (directory / "t").mkdir()
+    (directory / "t/container.log").write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
 def test_slow_manager_gets_every_line_and_the_result(tmp_path: Path) -> None:

@@ -73,13 +73,7 @@ class ScriptedStores(ScriptedPreparer):
     async def sweep_mounts(self, _live: Collection[str]) -> None:
         pass
 
-    def sweep_logs(self, _known: Collection[str]) -> None:
-        """Does nothing."""
-
     def retain_containers(self, _tasks: object, _group: object) -> None:
-        """Does nothing."""
-
-    def forget(self, _task_id: str) -> None:
         """Does nothing."""
 
 

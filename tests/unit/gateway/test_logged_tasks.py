@@ -11,8 +11,8 @@ def test_a_client_neither_sees_nor_displaces_the_tasks_of_another() -> None:
     """Each client has its own limit."""
     logged, ann, eve = LoggedTasks(), Principal("ann", UserRole.READ), Principal("eve", UserRole.READ, "eve")
     logged.note(ann, "shop", [LogLine(task_id="web", slot=2)])
-    logged.note(eve, "flood", (LogLine(task_id=str(number)) for number in range(2000)))
-    assert [name for name in ("web", "0", "1999") if logged.as_removed(eve, name)] == ["1999"]
+    logged.note(eve, "flood", (LogLine(task_id=str(number)) for number in range(20_000)))
+    assert [name for name in ("web", "0", "19999") if logged.as_removed(eve, name)] == ["19999"]
     task = logged.as_removed(ann, "web")
     assert task is not None
     assert (task.service_id, task.slot) == ("shop", 2)

@@ -255,14 +255,14 @@ def stop_signal(task: objects.Task, image: ImageConfig) -> int:
     raise TaskFailure(f"stop signal {name!r} is unknown; use a name such as SIGTERM", types.FAILURE_REASON_START)
 
 
-def log_options(task: objects.Task, path: Path) -> LogOptions | None:
+def log_options(task: objects.Task, path: Path, automatic_files: int = defaults.LOG_MAX_FILES) -> LogOptions | None:
     """Returns the container's log settings, or None for the ``none`` driver.
 
     Raises:
         TaskFailure: the driver or an option is not valid.
     """
     try:
-        limits = log_limits(task.spec.log_driver)
+        limits = log_limits(task.spec.log_driver, automatic_files)
     except ValueError as error:
         raise TaskFailure(str(error), types.FAILURE_REASON_START) from error
     if not limits:

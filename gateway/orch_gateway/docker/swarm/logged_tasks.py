@@ -18,8 +18,8 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_REMOVE
 
 _MAX_CLIENTS: Final = 16
-#: For each client.
-_MAX_TASKS: Final = 1024
+#: For each client. A week of a job that prints a line every minute fits into the buffers of a connection.
+_MAX_TASKS: Final = 16_384
 #: How long a pager may hold a line back.
 _KEEP_S: Final = 600.0
 

@@ -15,7 +15,7 @@ from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.services.job_completions import is_attempt
-from orch_model.services.modes import Slot, is_standalone, is_stopped, slot_of
+from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.restart import history_needed
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, RemovedContainers, Service, Task
@@ -31,8 +31,6 @@ class TaskReaper:
         self._candidates: dict[str, None] = {}
         self._slots: dict[tuple[str, Slot], None] = {}
         self._nodes: dict[str, None] = {}
-        #: The services that no longer keep their removed tasks.
-        self._services: dict[str, None] = {}
         #: When to delete each removed task whose node is down.
         self._due_ms: dict[str, int] = {}
 
@@ -53,14 +51,12 @@ class TaskReaper:
         elif isinstance(old, Task):
             self._candidates.pop(object_id, None)
             self._due_ms.pop(object_id, None)
-        elif _keeps_logs(old) and not _keeps_logs(new):
-            self._services[object_id] = None
         elif kind is Node:
             self._nodes[object_id] = None  # if it is down or removed, it no longer delays the removal of its tasks
 
     def has_work(self) -> bool:
-        """Returns whether any task, slot, node or service is queued."""
-        return bool(self._candidates or self._slots or self._nodes or self._services)
+        """Returns whether any task, slot or node is queued."""
+        return bool(self._candidates or self._slots or self._nodes)
 
     def step(self, transaction: Transaction) -> int | None:
         """Deletes queued tasks and trims queued slots."""
@@ -68,10 +64,6 @@ class TaskReaper:
         self._candidates.update({task_id: None for task_id, at_ms in self._due_ms.items() if at_ms <= now_ms})
         on_nodes = (task for node_id in self._nodes for task in transaction.find(Task, node_id=node_id))
         self._candidates.update({task.id: None for task in on_nodes if task.desired_state == task_states.REMOVE})
-        for service_id in self._services:
-            removed = transaction.find(Task, service_id=service_id, desired_state=task_states.REMOVE)
-            self._candidates.update({task.id: None for task in removed})
-        self._services.clear()
         for node_id in list(self._nodes):
             if transaction.get(Node, node_id) is None and transaction.get(RemovedContainers, node_id) is not None:
                 if not transaction.has_room():
@@ -116,18 +108,13 @@ class TaskReaper:
             return True
         if task_states.is_stopped(task):
             self._due_ms.pop(task.id, None)
-            return not _keeps_logs(transaction.get(Service, task.service_id))
+            return True
         if task_states.node_is_up(node):
             self._due_ms.pop(task.id, None)
             return False
         # If the node returns, it stops the task because its assignments no longer include it.
         now_ms = transaction.now_unix_ms
         return self._due_ms.setdefault(task.id, now_ms + defaults.UNREACHABLE_TASK_REMOVAL_MS) <= now_ms
-
-
-def _keeps_logs(item: StoreObject | None) -> bool:
-    """Returns whether an object is a service in maintenance. A node deletes the logs of a task that is deleted."""
-    return isinstance(item, Service) and is_stopped(item) and not item.pending_delete
 
 
 def _record_removal(transaction: Transaction, run: Task) -> None:
@@ -151,7 +138,7 @@ def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None
     if limit < 0 or not ended:
         return
     limit = max(limit, history_needed(service.spec.task.restart))
-    kept = {run.number for run in service.job_status.runs}  # their logs are part of a scheduled job's history
+    kept = {run.number for run in service.job_status.runs}  # a scheduled job's history finds its logs by them
     limit = max(limit, min(sum(task.spec_version in kept for task in ended), 100))
     ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
     # A job's completion may be reported after the task was replaced. It must outlive the replacement.

@@ -112,7 +112,7 @@ def _reconcile_scheduled_job(turn: Turn) -> None:
 
 
 def _reconcile_skipped(turn: Turn) -> None:
-    """Stops the tasks of the abandoned revision. They stay in the history, because their logs say what went wrong."""
+    """Stops the tasks of the abandoned revision. They stay in the history, because they say what went wrong."""
     live = filter(task_states.should_run, turn.context().tasks)
     stops = Decisions([SetDesired(task, task_states.SHUTDOWN, "it was rolled back") for task in live])
     state = turn.service.update_status.state

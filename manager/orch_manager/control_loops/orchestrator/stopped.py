@@ -15,8 +15,6 @@ _REASON: Final = "the service is stopped"
 def decide(context: ServiceContext) -> Decisions:
     """Empties the slots that have a live task, as scaling to zero does, so that the start fills them again.
 
-    The reaper keeps their tasks until then, for the logs.
-
     Other slots keep their history, which says that they have completed or failed for good. So do those of a job, whose
     restart policy decides about an interrupted task.
     """

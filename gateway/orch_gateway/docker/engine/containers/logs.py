@@ -16,7 +16,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, frame, output_type, stream_bytes
 from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS
 from orch_model.services.modes import is_standalone
-from orch_proto.node_pb2 import LogLine
+from orch_proto.node_pb2 import LOG_NOTICE_EXPIRED, LOG_NOTICE_UNSEARCHED, LogLine
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.text import is_decimal
 
@@ -95,6 +95,8 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat, *, follow: 
         async for lines in batches:
             # The docker command rejects a line without a task. Like Swarm, report missing nodes at the end.
             for line in lines:
+                if line.notice in (LOG_NOTICE_EXPIRED, LOG_NOTICE_UNSEARCHED):
+                    continue  # Docker has lost those lines too, and reports no error.
                 if not line.task_id:
                     problems[line.node_id] = line.line.decode(errors="replace")
                 elif problems and follow:

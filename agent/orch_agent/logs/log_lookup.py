@@ -1,0 +1,83 @@
+"""Finds the logs that a call asks for, and says what has expired of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from orch_agent.logs.log_origin import LogOrigin, Selectors
+from orch_agent.logs.log_store import KeptLog, LogStore
+from orch_proto import defaults
+from orch_proto.node_pb2 import LogsCall, LogSummary
+
+#: The time of a file is coarser than that of its lines.
+_FILE_TIME_MS: Final = 2000
+
+
+class FoundLog(NamedTuple):
+    """A log to read, and the task that its lines name."""
+
+    task_id: str
+    path: Path
+    origin: LogOrigin
+    is_open: bool
+
+
+class FoundLogs(NamedTuple):
+    """The answer to a call, without its lines."""
+
+    #: The logs of a group share one tail, and the newest comes first. Each slot that still has a task is a group.
+    #: The other logs of a service are one, so that hundreds of finished tasks do not multiply a tail.
+    groups: list[list[FoundLog]]
+    summary: LogSummary
+
+
+def find_logs(
+    store: LogStore, call: LogsCall, node_id: str, task_ids: Mapping[str, str], left_out: Collection[str]
+) -> FoundLogs:
+    """Returns the logs for a call. Blocks.
+
+    Args:
+        store: the node's logs.
+        call: has the selectors and the time range.
+        node_id: the slot of global tasks.
+        task_ids: the call's tasks, by the key of their log.
+        left_out: the tasks that selectors must not add.
+    """
+    selectors = Selectors(call.selectors, node_id)
+    found, marks = store.find(lambda key, origin: key in task_ids or bool(selectors.matching(origin)))
+    logs = dict.fromkeys(task_ids, KeptLog(LogOrigin())) | found  # A task that is starting has no log yet.
+    slots = {(logs[key].origin.service_name, logs[key].origin.slot) for key in task_ids}
+    since_ms = call.options.since_unix_ms
+    groups: dict[object, list[FoundLog]] = {}
+    for key, kept in sorted(logs.items(), key=lambda item: _last_write_ms(item[1]), reverse=True):
+        is_too_old = not kept.files or _last_write_ms(kept) + _FILE_TIME_MS < since_ms
+        if key not in task_ids and (is_too_old or key in left_out):
+            continue
+        slot = (kept.origin.service_name, kept.origin.slot)
+        group: object = slot if slot in slots else (kept.origin.service_name, None)
+        if not selectors.matching(kept.origin):
+            group = key  # It was asked for on its own.
+        selected = FoundLog(task_ids.get(key, key), store.path(key), kept.origin, kept.is_open)
+        groups.setdefault(group, []).append(selected)
+    expiries = [(kept.origin, kept.expired_unix_ms) for kept in found.values()]
+    expiries += [(origin, at_ms) for origin, at_ms in marks.items() if selectors.matching(origin)]
+    return FoundLogs(list(groups.values()), _summary(selectors, expiries))
+
+
+def _last_write_ms(kept: KeptLog) -> int:
+    return kept.files[-1].written_unix_ms if kept.files else 0
+
+
+def _summary(selectors: Selectors, expiries: Iterable[tuple[LogOrigin, int]]) -> LogSummary:
+    matched = set()
+    newest_ms = Counter[str]()
+    for origin, at_ms in expiries:
+        matched.update(selectors.matching(origin))
+        newest_ms[origin.service_name] = max(newest_ms[origin.service_name], at_ms)
+    summary = LogSummary(matched=sorted(matched))
+    for name, at_ms in newest_ms.most_common(defaults.LOG_EXPIRY_NOTICES):
+        summary.expired.add(service_name=name, until_unix_ms=at_ms)
+    return summary

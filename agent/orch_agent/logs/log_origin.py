@@ -1,0 +1,72 @@
+"""The record that says whose a log is, and the selectors that find it. See decision 102."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import msgspec
+
+from orch_model.access.teams import TeamsByName, team_identity
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import short_id
+from orch_proto.node_pb2 import LogSelector
+from orch_proto.objects_pb2 import Task
+
+
+class LogOrigin(msgspec.Struct, frozen=True):
+    """What wrote a log. All fields are empty if that is unknown."""
+
+    cluster_id: str = ""
+    #: The `team_identity`. Empty for the administrators.
+    owner: str = ""
+    stack: str = ""
+    service_name: str = ""
+    #: Empty for a standalone container, which no selector finds.
+    service_id: str = ""
+    slot: int = 0
+    task_id: str = ""
+    #: No line is older than this, by the node's clock.
+    created_unix_ms: int = 0
+
+
+def origin_of(task: Task, cluster_id: str, teams: TeamsByName) -> LogOrigin:
+    """Returns the origin of a task's log, without a time."""
+    owner = team_identity(teams, task.team)
+    if is_standalone(task):
+        return LogOrigin(cluster_id, owner, service_name=task.service_name, slot=task.slot)
+    stack = task.service_labels.get(NAMESPACE_LABEL, "") if task.stack_id else ""
+    return LogOrigin(cluster_id, owner, stack, task.service_name, task.service_id, task.slot, task.id)
+
+
+class Selectors:
+    """The selectors of a call. They are looked up by what they name, because a node may have thousands of logs."""
+
+    def __init__(self, selectors: Sequence[LogSelector], node_id: str) -> None:
+        self._selectors = selectors
+        self._node_id = node_id
+        self._positions = defaultdict[tuple[str, str], list[int]](list)
+        for position, each in enumerate(selectors):
+            if name := short_id(each.id_prefix) or each.service_id or each.service_name or each.stack:
+                self._positions[name, each.slot].append(position)
+
+    def matching(self, origin: LogOrigin) -> list[int]:
+        """Returns the positions of those that select a log."""
+        if not origin.service_id:
+            return []
+        names = {short_id(origin.task_id), short_id(origin.service_id)}
+        names |= {origin.service_id, origin.service_name, origin.stack}
+        slots = ("", str(origin.slot or self._node_id))
+        candidates = (each for name in names for slot in slots for each in self._positions.get((name, slot), ()))
+        return [position for position in candidates if _matches(self._selectors[position], origin)]
+
+
+def _matches(selector: LogSelector, origin: LogOrigin) -> bool:
+    return (
+        selector.owner in ("", origin.owner)
+        and selector.service_id in ("", origin.service_id)
+        and selector.service_name in ("", origin.service_name)
+        and selector.stack in ("", origin.stack)
+        and any(each.startswith(selector.id_prefix) for each in (origin.task_id, origin.service_id))
+    )

@@ -1,0 +1,94 @@
+"""Decides what an answer says about the lines that it lacks."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable
+
+from orch_manager.api.log_targets import LogTargets
+from orch_manager.state.queries import name_of
+from orch_proto import defaults
+from orch_proto.node_pb2 import LOG_NOTICE_EXPIRED, LogLine, LogNotice, LogsOptions, LogSummary
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node
+from orch_rpc.errors import NotFound
+from orch_support.text import first_few
+
+
+def node_notice(kind: LogNotice.ValueType, node: Node, problem: str) -> LogLine:
+    """Returns the notice for a node that does not answer."""
+    name = node.description.hostname or node.id
+    text = f"logs of node {name} {problem}"
+    return LogLine(notice=kind, node_id=node.id, node_hostname=name, stream="orch", line=text.encode())
+
+
+def asks_for_history(options: LogsOptions) -> bool:
+    """Returns whether a caller would miss old lines. One who wants only a tail would not."""
+    return bool(options.tail_lines < 0 or options.since_unix_ms or options.until_unix_ms or options.grep)
+
+
+def may_have_logs(node: Node, targets: LogTargets, options: LogsOptions, now_ms: int) -> bool:
+    """Returns whether to ask a node without any of the tasks. One that went down before the time in question is not."""
+    if node.status.state == NODE_STATE_READY:
+        return True
+    created_ms = 0 if targets.unknown else min(targets.created_unix_ms, default=0)
+    return node.status.since_unix_ms >= (options.since_unix_ms or max(created_ms, now_ms - defaults.LOG_KEEP_MS))
+
+
+class Summaries:
+    """Combines what the nodes have found, so that a caller hears of each thing once."""
+
+    def __init__(self, targets: LogTargets, options: LogsOptions, node_ids: Iterable[str], now_ms: int) -> None:
+        self._targets = targets
+        self._options = options
+        self._now_ms = now_ms
+        self._awaited = set(node_ids)
+        self._silent: list[str] = []
+        self._matched: set[int] = set()
+        self._expired_ms = Counter[str]()
+
+    def add(self, node: Node, summary: LogSummary | None) -> None:
+        """Takes a node's first answer. None means that it has failed."""
+        if node.id not in self._awaited:
+            return
+        self._awaited.remove(node.id)
+        if summary is None:
+            self._silent.append(name_of(node))
+            return
+        self._matched.update(summary.matched)
+        if asks_for_history(self._options):
+            for each in summary.expired:
+                until_ms = min(each.until_unix_ms, self._now_ms)
+                if until_ms > max(self._options.since_unix_ms, self._expired_ms[each.service_name]):
+                    self._expired_ms[each.service_name] = until_ms
+
+    def take(self) -> list[LogLine]:
+        """Returns the notices of expired lines, once all nodes have answered.
+
+        Raises:
+            NotFound: neither the cluster nor a node knows a target.
+        """
+        if self._awaited:
+            return []
+        for positions, error in self._targets.unknown:
+            if self._matched.isdisjoint(positions):
+                why = error.why
+                if self._silent:
+                    why += f"; these nodes may have its logs, but do not answer: {first_few(sorted(self._silent), 5)}"
+                raise NotFound(error.what, why, error.advice, denial=error.denial)
+        expired = sorted(self._expired_ms.most_common(defaults.LOG_EXPIRY_NOTICES))
+        self._expired_ms.clear()
+        return [_expiry_notice(name, until_ms) for name, until_ms in expired]
+
+
+def _expiry_notice(service_name: str, until_ms: int) -> LogLine:
+    # It is rounded up, so that it works as the --since of a complete answer.
+    when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(until_ms // 1000 + 1))
+    text = f"some lines of {service_name} from before {when} have expired"
+    return LogLine(
+        notice=LOG_NOTICE_EXPIRED,
+        service_name=service_name,
+        expired_until_unix_ms=until_ms,
+        stream="orch",
+        line=text.encode(),
+    )

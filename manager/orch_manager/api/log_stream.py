@@ -1,0 +1,264 @@
+"""Answers a logs request with the lines of all nodes, in approximate time order."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from orch_manager.api.log_notices import Summaries, asks_for_history, may_have_logs, node_notice
+from orch_manager.api.log_targets import LogTargets
+from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.log_merge import LineMerger
+from orch_manager.store.store import Store
+from orch_model.access.paths import is_task_id
+from orch_model.compatibility import KEPT_LOGS_PROTOCOL_VERSION, is_older_than
+from orch_model.log_cursor import LogCursor
+from orch_proto import defaults
+from orch_proto import node_pb2 as calls
+from orch_proto.control_pb2 import LogsRequest
+from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Stack, Task
+from orch_rpc.batching import log_batches
+from orch_rpc.errors import OrchError, Unavailable
+from orch_support.clock import now_unix_ms
+
+#: The number of log batches buffered for a slow client.
+_QUEUE_BATCHES: Final = 64
+_LINES_PER_TURN: Final = 4000
+#: How many of the nodes that have none of the tasks are asked at once.
+_OTHER_NODES: Final = 64
+#: The shortest time between two checks for new tasks, or for a node, while following logs.
+_POLL_S: Final = 0.5
+
+
+@dataclass(slots=True)
+class _Source:
+    """A call to a node, which is repeated after an outage."""
+
+    node: Node
+    call: LogsCall
+    cursor: LogCursor
+    #: The call's tasks, and the earlier ones whose lines the node has sent.
+    task_ids: set[str] = field(default_factory=set)
+    #: Whether the caller knows of the current outage.
+    is_noted: bool = False
+
+
+class LogStream:
+    """The answer to one request. An unreachable node produces a notice instead of an error."""
+
+    def __init__(self, store: Store, broker: RelayBroker, targets: LogTargets, options: LogsOptions) -> None:
+        self._store = store
+        self._broker = broker
+        self._targets = targets
+        self._options = options
+        self._term = store.engine.status().term
+        #: Holds the lines of nodes, the ID of each node whose stream has ended, and None when there may be new tasks.
+        self._queue = asyncio.Queue[tuple[str, list[LogLine]] | str | None](maxsize=_QUEUE_BATCHES)
+        self._merger = LineMerger()
+        self._jobs: set[asyncio.Task[None]] = set()
+        self._other_nodes = asyncio.Semaphore(_OTHER_NODES)
+        self._first_tasks = self._new_tasks()
+        if targets.selectors:
+            for node in store.all(Node):
+                if _knows_selectors(node) and may_have_logs(node, targets, options, now_unix_ms()):
+                    self._first_tasks.setdefault(node.id, [])
+        self._summaries = Summaries(targets, options, self._first_tasks, now_unix_ms())
+
+    async def batches(self) -> AsyncGenerator[LogLines]:
+        """Yields the lines. Following a service or stack includes tasks created later, until it is removed."""
+
+        async def report_changes() -> None:
+            while not signal.closed:
+                await self._queue.put(None)
+                await asyncio.sleep(_POLL_S)
+                await signal.wait()
+
+        async def report_elections() -> None:
+            async for _ in self._store.engine.leadership():
+                await self._queue.put(None)
+
+        signal = self._store.signal(Task, Service, Stack)
+        try:
+            self._summaries.take()  # There may be no node to ask.
+            self._start_readers(self._first_tasks, self._options, self._targets.selectors)
+            if self._options.follow:
+                self._start(report_changes())
+                self._start(report_elections())
+            while not self._merger.finished or self._targets.may_grow:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._merger.wait_s()):
+                        item = await self._queue.get()
+                    if item is None:
+                        self._follow_new_tasks()
+                    elif isinstance(item, str):
+                        self._merger.finish(item)
+                    else:
+                        self._merger.add(*item)
+                for batch in log_batches(self._summaries.take() + self._merger.take()):
+                    yield batch
+        finally:
+            signal.close()
+            for job in self._jobs:
+                job.cancel()
+            await asyncio.gather(*self._jobs, return_exceptions=True)
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        job = asyncio.create_task(work, name="logs")
+        self._jobs.add(job)
+        job.add_done_callback(self._jobs.discard)
+
+    def _new_tasks(self) -> dict[str, list[str]]:
+        by_node: dict[str, list[str]] = {}
+        for task in self._targets.take():
+            by_node.setdefault(task.node_id, []).append(task.id)
+        return by_node
+
+    def _follow_new_tasks(self) -> None:
+        if self._store.engine.status().term != self._term:
+            # The nodes have moved to the new leader, so no more lines would arrive here.
+            raise Unavailable("cannot follow the logs", "the leader has changed", "repeat the command")
+        in_full = copy.deepcopy(self._options)
+        in_full.tail_lines = -1
+        self._start_readers(self._new_tasks(), in_full, [])
+
+    def _start_readers(
+        self, tasks_by_node: dict[str, list[str]], options: LogsOptions, selectors: list[calls.LogSelector]
+    ) -> None:
+        for node_id, task_ids in tasks_by_node.items():
+            node = self._store.get(Node, node_id) or Node(id=node_id)
+            call = LogsCall(task_ids=sorted(task_ids))
+            if _knows_selectors(node):
+                call.selectors.extend(selectors)
+                call.wants_summary = True
+            else:
+                self._summaries.add(node, calls.LogSummary())
+            source = _Source(node, call, LogCursor(LogsRequest(options=options), now_unix_ms()), set(task_ids))
+            self._merger.add_stream(node_id)
+            self._start(self._read_tasks(source) if task_ids else self._read_earlier_tasks(source))
+
+    async def _read_earlier_tasks(self, source: _Source) -> None:
+        """Queues the lines of a node that has none of the tasks, and then its ID."""
+        async with self._other_nodes:
+            error = await self._call(source)
+        if error.message and asks_for_history(self._options):
+            problem = f"are missing, if it ran earlier tasks: {_reason(error)}"
+            await self._note(source, problem, calls.LOG_NOTICE_UNSEARCHED)
+        await self._queue.put(source.node.id)
+
+    async def _read_tasks(self, source: _Source) -> None:
+        """Queues a node's lines, and then its ID. Followed logs resume when the node returns from an outage."""
+        node_id = source.node.id
+        # After an election the caller may reconnect before the node does.
+        if self._options.follow and self._broker.is_awaited(node_id):
+            await self._note(source, "are delayed until it reconnects")
+            while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
+                await asyncio.sleep(_POLL_S)
+        while True:
+            error = await self._call(source)
+            resumes = self._options.follow and error.code == "UNAVAILABLE" and self._may_return(source)
+            if error.message and not source.is_noted:
+                await self._note(
+                    source, "are missing until it reconnects" if resumes else f"are missing: {_reason(error)}"
+                )
+            if not resumes:
+                break
+            source.is_noted = True
+            await asyncio.sleep(_POLL_S)
+        await self._queue.put(node_id)
+
+    async def _note(
+        self, source: _Source, problem: str, kind: calls.LogNotice.ValueType = calls.LOG_NOTICE_UNREACHABLE
+    ) -> None:
+        await self._queue.put((source.node.id, [node_notice(kind, source.node, problem)]))
+
+    async def _call(self, source: _Source) -> CallError:
+        """Queues the lines of one call, and returns its error. That is empty after a success."""
+        source.call.options.CopyFrom(source.cursor.next_request().options)
+        now_s = asyncio.get_running_loop().time
+        error = CallError()
+        try:
+            async with self._broker.open(source.node.id, calls.RelayCall(logs=source.call)) as relay:
+                outputs = relay.outputs()
+                last_line_s = now_s()
+                while True:
+                    async with asyncio.timeout(_patience_s(source.call, now_s() - last_line_s)):
+                        output = await anext(outputs, None)
+                    if output is None:
+                        break
+                    if await self._receive(source, output.log_lines):
+                        last_line_s = now_s()
+                    error = output.error
+        except TimeoutError:
+            error = CallError(code="UNAVAILABLE", message="it has stopped answering")
+        except OrchError as refusal:
+            error = CallError(code=refusal.code.name, message=refusal.why or refusal.what)
+        self._summaries.add(source.node, None if error.message else calls.LogSummary())
+        return error
+
+    async def _receive(self, source: _Source, batch: LogLines) -> bool:
+        """Queues the lines of a batch, and returns whether it had any."""
+        if batch.HasField("summary"):
+            self._summaries.add(source.node, batch.summary)
+            await self._queue.put((source.node.id, []))
+        has_lines = False
+        for start in range(0, len(batch.lines), _LINES_PER_TURN):
+            await asyncio.sleep(0)
+            lines = list(self._checked(source, batch.lines[start : start + _LINES_PER_TURN]))
+            if self._options.follow:  # a resumed stream repeats some lines
+                lines = list(filter(source.cursor.advance, lines))
+            if lines:
+                has_lines = True
+                source.is_noted = False
+                await self._queue.put((source.node.id, lines))
+        return has_lines
+
+    def _checked(self, source: _Source, lines: Iterable[LogLine]) -> Iterator[LogLine]:
+        """Yields the lines that a node may send. It can speak neither for another node nor for the manager."""
+        node_id = source.node.id
+        hostname = source.node.description.hostname
+        for line in lines:
+            if line.notice or line.stream not in ("stdout", "stderr", "orch"):
+                continue
+            if line.task_id not in source.task_ids:
+                if not self._may_be_earlier_task(source, line.task_id):
+                    continue
+                source.task_ids.add(line.task_id)
+            line.node_id = node_id
+            line.node_hostname = hostname
+            # A node of 0.1.0 forgets these when it restarts.
+            if not line.service_name and (task := self._store.get(Task, line.task_id)):
+                line.service_name = task.service_name
+                line.slot = task.slot
+            yield line
+
+    def _may_be_earlier_task(self, source: _Source, task_id: str) -> bool:
+        has_room = len(source.task_ids) < defaults.LOG_BUDGET_INODES
+        return bool(source.call.selectors) and has_room and is_task_id(task_id) and task_id not in self._targets.taken
+
+    def _may_return(self, source: _Source) -> bool:
+        """Returns whether to wait for a node. A stream of single tasks ends when their node is marked down."""
+        node = self._store.get(Node, source.node.id)
+        if node is None or not any(self._store.get(Task, task_id) for task_id in source.call.task_ids):
+            return False
+        return node.status.state == NODE_STATE_READY or self._targets.may_grow
+
+
+def _knows_selectors(node: Node) -> bool:
+    return not is_older_than(node.description.engine, KEPT_LOGS_PROTOCOL_VERSION)
+
+
+def _patience_s(call: LogsCall, since_last_line_s: float) -> float | None:
+    """Returns how long to wait for a node's next batch. Followed tasks may be silent for any time."""
+    if call.options.follow and call.task_ids:
+        return None
+    left_s = defaults.LOG_SEARCH_MS / 1000 - since_last_line_s
+    return min(left_s, defaults.LOG_SILENCE_MS / 1000) if call.wants_summary else left_s
+
+
+def _reason(error: CallError) -> str:
+    return error.message.replace("\n", ": ")
