@@ -49,7 +49,8 @@ class Pod:
         self.vpn, self.app = Task(), Task()
 
     def received(self) -> list[str]:
-        return self.playground.orch("logs", "--raw", "pod_outside").stdout.splitlines()
+        service = self.playground.services()["pod_outside"]  # Its name would include the lines of earlier tests.
+        return self.playground.orch("logs", "--raw", service.id).stdout.splitlines()
 
     def leaks(self) -> int:
         return self.received().count("leak")

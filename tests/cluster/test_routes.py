@@ -227,7 +227,7 @@ def test_requests_wake_an_idle_service(lab: Lab) -> None:
     lab.deploy("idle", web=service("idle.example.com", idle_after="10s"))
     sites = lab.sites("idle.example.com")
     lab.wait_idle("idle_web")
-    for command in (("service", "ps"), ("logs",)):
+    for command in (("service", "ps"), ("logs", "--tail=0")):
         assert "idle_web is idle" in lab.playground.orch(*command, "idle_web").stderr
     sizes = [5 << 20] + [1] * 200
     with ThreadPoolExecutor(len(sizes)) as threads:

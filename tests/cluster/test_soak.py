@@ -60,6 +60,8 @@ def file_figures(node: NodeLayout) -> Iterator[tuple[str, int]]:
     for name, root in (("state", node.state_dir), ("run", node.run_dir)):
         for directory, folders, files in os.walk(root):
             group = "/".join((name, *Path(directory).relative_to(root).parts[:1]))
+            if group == "state/logs":
+                continue  # They stay for a week, within a budget that the test does not reach.
             for path in (Path(directory, entry) for entry in (*folders, *files)):
                 with suppress(FileNotFoundError):
                     yield f"{group} files", not re.search(r"/(audit|raft)/", str(path))

@@ -96,7 +96,7 @@ def test_log_rotation_keeps_order(tmp_path: Path) -> None:
     file = LogFile(str(tmp_path / "log"), 4096, 2)
     for number in range(300):
         file.write([f"{number:099d}\n".encode()])
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["log", "log.1"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["expired", "log", "log.1"]
     text = (tmp_path / "log.1").read_text() + (tmp_path / "log").read_text()
     numbers = [int(line) for line in text.split()]
     assert numbers == list(range(numbers[0], 300))
