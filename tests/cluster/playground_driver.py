@@ -309,6 +309,10 @@ class Playground:
         found = [item.service for item in self.objects(types_pb2.OBJECT_KIND_SERVICE)]
         return {service.spec.annotations.name: service for service in found}
 
+    def output(self, service: str) -> str:
+        """Returns what a service has printed, without the lines of earlier services with its name."""
+        return self.orch("logs", "--raw", self.services()[service].id).stdout
+
     def tasks(self, service: str | None = None) -> list[objects_pb2.Task]:
         """Returns the tasks of one service or of all, sorted by slot and then by creation time."""
         ids = {name: item.id for name, item in self.services().items()}

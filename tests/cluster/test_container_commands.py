@@ -223,9 +223,7 @@ def test_attach_to_an_open_input(clean: Playground) -> None:
     environment = {**os.environ, "ORCH_HOST": f"unix://{clean.node.manager_socket}"}
     for word in (b"one\n", b"two\n"):
         subprocess.run([ORCH, "attach", "con_reader"], input=word, env=environment, check=True, timeout=30)
-    wait_for(
-        lambda: "got one\ngot two\n" in clean.orch("logs", "--raw", "con_reader", ok=False).stdout, "both are read"
-    )
+    wait_for(lambda: "got one\ngot two\n" in clean.output("con_reader"), "both are read")
     clean.orch("stack", "rm", "con")
 
 

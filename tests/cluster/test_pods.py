@@ -49,8 +49,7 @@ class Pod:
         self.vpn, self.app = Task(), Task()
 
     def received(self) -> list[str]:
-        service = self.playground.services()["pod_outside"]  # Its name would include the lines of earlier tests.
-        return self.playground.orch("logs", "--raw", service.id).stdout.splitlines()
+        return self.playground.output("pod_outside").splitlines()
 
     def leaks(self) -> int:
         return self.received().count("leak")

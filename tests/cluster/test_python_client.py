@@ -37,9 +37,11 @@ def run(program: str, playground: Playground, directory: Path) -> subprocess.Com
 
 def test_the_example_prints_what_the_page_says(clean: Playground, tmp_path: Path) -> None:
     """It deploys, waits, reads logs, runs a command, scales and removes, without a warning or a leaked task."""
-    result = run(blocks("python")[0], clean, tmp_path)
-    assert (result.returncode, result.stdout, result.stderr) == (0, blocks("text")[0], "")
-    assert "shop" not in clean.orch("stack", "ls").stdout
+    # Other tests have left the logs of a stack with the example's name.
+    program, expected = (re.sub(r"shop(?!\.yml)", "kiosk", blocks(language)[0]) for language in ("python", "text"))
+    result = run(program, clean, tmp_path)
+    assert (result.returncode, result.stdout, result.stderr) == (0, expected, "")
+    assert "kiosk" not in clean.orch("stack", "ls").stdout
 
 
 def test_the_common_tasks_work_inside_the_example(clean: Playground, tmp_path: Path) -> None:

@@ -273,7 +273,7 @@ volumes:
     clean.deploy("vol", text)
 
     def both() -> bool:
-        return clean.orch("service", "logs", "--raw", "vol_keeper").stdout.count("once") == 2
+        return clean.output("vol_keeper").count("once") == 2
 
     wait_for(both, "the line of the first task")
     refused = clean.orch("volume", "rm", "vol_kept", ok=False)

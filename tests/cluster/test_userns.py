@@ -72,7 +72,7 @@ def test_root_is_unprivileged_on_the_node_and_everything_works(clean: Playground
     """
     assert shell(clean, "web", script) == ["0:0", "7:8", "7:8", "0:5", "secret", "777", "7777", "denied"]
     assert shell(clean, "client", "stat -c %u /dev/console; wget -qO- http://web/page") == ["7", "hello"]
-    assert clean.orch("logs", "--raw", "ns_web").stdout.split()[:2] == ["started", "hello"]
+    assert clean.output("ns_web").split()[:2] == ["started", "hello"]
     assert str(root) not in clean.orch("top", "ns_web").stdout
 
     source = tmp_path / "token"

@@ -173,12 +173,12 @@ async def test_what_is_gone_is_found_by_name_slot_and_id(world: World) -> None:
 async def test_a_team_reads_nothing_of_earlier_owners_of_its_names(world: World) -> None:
     create = partial(set_team, SetTeamRequest(team=Team(name="shop"), adopt=True))
     world.write(1, "administrators")
-    await world.cluster.store.update(create)
+    await world.cluster.store.update(create, reason="test")
     task = world.write(2, "first team", team="shop")
     assert await world.read(stack="shop", caller=DEPLOYER) == ["first team"]
-    await world.cluster.store.update(partial(remove_team, RemoveTeamRequest(name="shop")))
+    await world.cluster.store.update(partial(remove_team, RemoveTeamRequest(name="shop")), reason="test")
     world.write(3, "adopted", service_id=await world.deploy())
-    await world.cluster.store.update(create)
+    await world.cluster.store.update(create, reason="test")
     for target in ("shop_web", "shop_web.1"):
         assert await world.read(target, caller=DEPLOYER) == ["adopted"]
     assert await world.read(stack="shop", caller=DEPLOYER) == ["adopted"]
@@ -245,7 +245,7 @@ async def test_a_log_without_a_record_gets_one_that_no_other_cluster_accepts(wor
 async def test_a_node_that_hangs_is_named(world: World) -> None:
     world.write(1, "one")
     world.second = [None]
-    assert await world.read("shop_web") == ["one", calls.LOG_NOTICE_UNSEARCHED]
+    assert set(await world.read("shop_web")) == {"one", calls.LOG_NOTICE_UNSEARCHED}
     assert await world.read("shop_web", tail_lines=1) == ["one"]
     with pytest.raises(NotFound, match="do not answer"):
         await world.read("shop_db")

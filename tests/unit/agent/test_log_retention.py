@@ -35,7 +35,7 @@ def test_old_files_expire_unless_a_task_writes_to_them() -> None:
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-def test_a_noisy_service_loses_only_its_own_oldest_files(is_open: bool) -> None:
+def test_a_noisy_service_loses_only_its_own_oldest_files(*, is_open: bool) -> None:
     noisy = files("noisy", 150, is_open=is_open)
     assert files_to_delete(files("quiet", 30) + noisy, Retention(), disk(), 0) == noisy[:80]
 
