@@ -12,6 +12,7 @@ from typing import Final
 
 from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
 from orch_model.cluster_settings import ACME_DIRECTORY_VARIABLE, ACME_OFF, LOCAL_CLIENTS_VARIABLE
+from orch_model.shortages import IGNORED_DISK_VARIABLE
 from orch_playground import etcd, record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
@@ -46,6 +47,7 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
     ]
     environment = {**os.environ, ACME_DIRECTORY_VARIABLE: ACME_OFF}  # also for a cluster that is created later
     environment.setdefault(LOCAL_CLIENTS_VARIABLE, str(playground.layout.gateway))
+    environment.setdefault(IGNORED_DISK_VARIABLE, str(node.state_dir.parent))  # it has the shared images
     with node.log_file.open("ab") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment, start_new_session=True

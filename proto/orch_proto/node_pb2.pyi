@@ -1436,7 +1436,7 @@ class DiskUsage(_message.Message):
     RECLAIMABLE_BYTES_FIELD_NUMBER: _builtins.int
     ITEM_BYTES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"Images", "Containers", "Local Volumes", "Build Cache", "Downloads" """
+    """"Images", "Containers", "Local Volumes", "Build Cache", "Downloads", "Logs" """
     total: _builtins.int
     active: _builtins.int
     """The number in use by tasks."""
@@ -1471,16 +1471,22 @@ class DiskUsageResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     USAGES_FIELD_NUMBER: _builtins.int
+    DISKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def usages(self) -> _containers.RepeatedCompositeFieldContainer[Global___DiskUsage]: ...
+    @_builtins.property
+    def disks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Capacity]:
+        """The space and the inodes of each file system that orch uses."""
+
     def __init__(
         self,
         *,
         usages: _abc.Iterable[Global___DiskUsage] | None = ...,
+        disks: _abc.Iterable[_types_pb2.Capacity] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["usages", b"usages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disks", b"disks", "usages", b"usages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -905,6 +905,7 @@ class NodeDescription(_message.Message):
     DEVICES_FIELD_NUMBER: _builtins.int
     DEVICE_PROBLEMS_FIELD_NUMBER: _builtins.int
     DENIED_PRIVILEGES_FIELD_NUMBER: _builtins.int
+    SHORTAGES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -952,6 +953,10 @@ class NodeDescription(_message.Message):
     def denied_privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The privileges that the node refuses to every task: `orchd --deny`."""
 
+    @_builtins.property
+    def shortages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Shortage]:
+        """What the node has nearly run out of. Unlike `problems`, they do not keep tasks away."""
+
     def __init__(
         self,
         *,
@@ -971,14 +976,88 @@ class NodeDescription(_message.Message):
         devices: _abc.Iterable[_types_pb2.Device] | None = ...,
         device_problems: _abc.Iterable[_builtins.str] | None = ...,
         denied_privileges: _abc.Iterable[_builtins.str] | None = ...,
+        shortages: _abc.Iterable[Global___Shortage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "hostname", b"hostname", "page_port", b"page_port", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "shortages", b"shortages", "stop_reason", b"stop_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
+
+@_typing.final
+class Shortage(_message.Message):
+    """A node's verdict on one resource. It is updated only after a marked change."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAPACITY_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CONSUMERS_FIELD_NUMBER: _builtins.int
+    BLOCKS_TASKS_FIELD_NUMBER: _builtins.int
+    since_unix_ms: _builtins.int
+    blocks_tasks: _builtins.bool
+    """This file system is also the subject of one of the node's `problems`."""
+    @_builtins.property
+    def capacity(self) -> _types_pb2.Capacity: ...
+    @_builtins.property
+    def consumers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Consumer]:
+        """Largest first. Empty until they have been measured."""
+
+    def __init__(
+        self,
+        *,
+        capacity: _types_pb2.Capacity | None = ...,
+        since_unix_ms: _builtins.int = ...,
+        consumers: _abc.Iterable[Global___Consumer] | None = ...,
+        blocks_tasks: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks_tasks", b"blocks_tasks", "capacity", b"capacity", "consumers", b"consumers", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Shortage: _TypeAlias = Shortage  # noqa: Y015
+
+@_typing.final
+class Consumer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """Of a disk: "volume", "images", "cache", "layers", "logs", "state", and for the rest "files" or "uncounted".
+    Of memory: "service", "container", and for the rest "processes".
+    """
+    name: _builtins.str
+    """Of a volume, service or container. Empty if the reader may not see it."""
+    amount: _builtins.int
+    """In bytes or inodes."""
+    is_partial: _builtins.bool
+    """It has too many files to count them all."""
+    team: _builtins.str
+    """Who owns the name. The leader sets it."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        name: _builtins.str = ...,
+        amount: _builtins.int = ...,
+        is_partial: _builtins.bool = ...,
+        team: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount", b"amount", "is_partial", b"is_partial", "kind", b"kind", "name", b"name", "team", b"team"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Consumer: _TypeAlias = Consumer  # noqa: Y015
 
 @_typing.final
 class NodeStatus(_message.Message):

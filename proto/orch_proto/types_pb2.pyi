@@ -2378,3 +2378,36 @@ class Hook(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Hook: _TypeAlias = Hook  # noqa: Y015
+
+@_typing.final
+class Capacity(_message.Message):
+    """How full a node's memory or one of its file systems is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESOURCE_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    FREE_FIELD_NUMBER: _builtins.int
+    resource: _builtins.str
+    """"space", "inodes" or "memory" """
+    path: _builtins.str
+    """A directory of orch on the file system. Empty for memory."""
+    used: _builtins.int
+    """In bytes or inodes. What is reserved for root counts as neither."""
+    free: _builtins.int
+    def __init__(
+        self,
+        *,
+        resource: _builtins.str = ...,
+        path: _builtins.str = ...,
+        used: _builtins.int = ...,
+        free: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["free", b"free", "path", b"path", "resource", b"resource", "used", b"used"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Capacity: _TypeAlias = Capacity  # noqa: Y015

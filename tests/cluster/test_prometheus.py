@@ -157,7 +157,7 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         assert isinstance(known, list)
         missing = expected - set(known)
         # These series appear only after a repair or a fault.
-        missing -= {"orch_agent_reconcile_drift_total", "orch_object_faulted"}
+        missing -= {"orch_agent_reconcile_drift_total", "orch_object_faulted", "orch_node_shortage"}
         # These need a backup target. simulation/test_backups.py reads them.
         missing -= {"orch_backup_failed", "orch_backup_overdue", "orch_backup_damaged"}
         of_routes = ("orch_route_", "orch_certificate_failing", "orch_certificate_start_")  # these need a route

@@ -26,11 +26,13 @@ from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.task_sockets import TaskSockets
+from orch_agent.host.capacity import memory_cgroups, read_disks, read_memory
 from orch_agent.host.cdi import CdiSpecifications
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
 from orch_agent.host.node_problems import NodeHealth
 from orch_agent.host.routes import watch_routes
+from orch_agent.host.shortages import ShortageMonitor
 from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector
 from orch_agent.image_jobs.peers import ImagePeers
@@ -48,6 +50,7 @@ from orch_agent.network.data_path import DataPath
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.peer_health import PeerMonitor
 from orch_agent.network.sync import NetworkSync
+from orch_agent.observability.consumers import ConsumerFinder
 from orch_agent.observability.cpu_meter import CpuMeter
 from orch_agent.observability.disk_usage import DiskMeter
 from orch_agent.observability.metrics import NodeCollector
@@ -163,6 +166,7 @@ class Agent:
         self._usage = UsageRecorder(
             self._runtime, self._worker.controllers, options.state_dir / "usage", self._traffic.take_counts
         )
+        self._shortages = self._create_shortage_monitor()
         self._relay = self._create_relay(context)
         self._calls = self._create_call_handler()
         description = describe_node(membership.hostname or options.hostname, membership.data_path_address)
@@ -338,6 +342,17 @@ class Agent:
             open_layers=self._containers.open_layers,
         )
 
+    def _create_shortage_monitor(self) -> ShortageMonitor:
+        state_dir = self._options.state_dir
+        cgroups = memory_cgroups(self._options.cgroup_parent)
+        return ShortageMonitor(
+            self._options.run_dir / "shortages",
+            lambda: asyncio.to_thread(
+                lambda: [*read_disks(state_dir, self._options.ignored_disk), read_memory(cgroups)]
+            ),
+            ConsumerFinder(state_dir, self._images, self._runtime, self._worker.controllers).find,
+        )
+
     def _create_relay(self, context: TaskContext) -> RelayServer:
         controllers = self._worker.controllers
         file_calls = FileCalls(self._worker, context, self._record_file_event)
@@ -367,7 +382,7 @@ class Agent:
                 node=self._node, store=self._images, in_use=self._in_use, pulls=self._pulls, peers=self._peers
             ),
             volumes=VolumeCalls(self._node, self._volumes, self._in_use),
-            disk=DiskMeter(self._images, self._snapshots, self._volumes, self._in_use),
+            disk=DiskMeter(self._options.state_dir, self._images, self._snapshots, self._volumes, self._in_use),
             stats=self._stats,
             usage=self._usage,
             doctor=self._doctor,
@@ -401,6 +416,7 @@ class Agent:
                 group.create_task(self._runtime_link.run())
                 group.create_task(self._network_link.run())
                 group.create_task(self._health.run(self._session.resend_description))
+                group.create_task(self._shortages.run(self._session.resend_description))
                 group.create_task(self._network.run())
                 access_log = AccessLog(self._options.state_dir / "access.log", self._assigned_objects)
                 self._ingress.observers.on_access = access_log.add
@@ -553,7 +569,7 @@ class Agent:
 
     def _describe(self) -> objects.NodeDescription:
         options = self._options
-        return describe_node(
+        description = describe_node(
             options.hostname,
             self._data_path_address,
             options.deny,
@@ -565,6 +581,10 @@ class Agent:
             route_problem=self._ingress.problem,
             cdi=self._preparer.cdi.catalogue,
         )
+        description.shortages.extend(self._shortages.shortages)
+        for shortage in description.shortages:
+            shortage.blocks_tasks = self._health.is_unusable(shortage.capacity.path)
+        return description
 
     def _channel(self) -> grpc.aio.Channel | None:
         return self._session.channel

@@ -24,6 +24,7 @@ from orch_model.access import privileges
 from orch_model.cluster_settings import LOCAL_CLIENTS_VARIABLE
 from orch_model.compatibility import USERNS_POLICY
 from orch_model.generic_resources import parse_offers
+from orch_model.shortages import IGNORED_DISK_VARIABLE
 from orch_network.protocol import ForwardingMode
 from orch_proto import defaults
 from orch_proto.types_pb2 import GenericResource
@@ -68,6 +69,8 @@ class DaemonOptions:
     cdi_dirs: tuple[str, ...] = ()
     image_gc: Watermarks | None = None
     log_retention: Retention = field(default_factory=Retention)
+    #: A path on a file system that is never a shortage.
+    ignored_disk: str = ""
     scope: ContainerScope | None = None
     docker_tls: Address | None = None
     docker_tls_names: tuple[str, ...] = ()
@@ -358,6 +361,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     # An error would keep an upgraded node from starting.
     if allowed:
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team set TEAM --allow\n")
+    values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")
     values["page"] = _page_options(parser, values)
     values["log_retention"] = Retention(values.pop("keep_logs"), values.pop("keep_logs_size"))
     as_root = os.geteuid() == 0

@@ -90,6 +90,10 @@ class NodeHealth:
         """The problems that currently prevent the node from starting tasks."""
         return sorted(filter(None, self._problems.values()))
 
+    def is_unusable(self, directory: str) -> bool:
+        """Returns whether one of the `problems` is about a directory."""
+        return bool(self._problems.get(Path(directory)))
+
     async def run(self, on_change: Callable[[], None]) -> None:
         """Runs the checks until cancelled, calling `on_change` whenever `problems` changes."""
         async with TaskGroup() as group:

@@ -15,6 +15,7 @@ from orch_agent.task.controller import TaskController
 from orch_model.access.teams import TeamsByName
 from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
 from orch_model.services.modes import is_standalone
+from orch_model.shortages import hide_consumers
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types
@@ -121,6 +122,7 @@ def public_object(item: LocalObject) -> Object:
     getattr(wrapper, type(item).__name__.lower()).CopyFrom(item)
     for mount in wrapper.task.spec.container.mounts:
         redact(mount.volume.driver.options)
+    hide_consumers(wrapper.node, current_call().caller.may_see)
     return wrapper
 
 

@@ -1,10 +1,11 @@
-"""Measures the disk space used by images, writable layers, volumes, the build cache and partial downloads."""
+"""Measures the disk space used by images, writable layers, volumes, the build cache, partial downloads and logs."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from orch_agent.host.capacity import read_disks
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.worker.in_use import InUse
 from orch_builder.cache.build_cache import BuildCache
@@ -19,17 +20,20 @@ _BLOCK_BYTES = 512  # The unit of st_blocks on every file system; see stat(2).
 class DiskMeter:
     """Measures the node's stores for ``system df``."""
 
-    def __init__(self, images: ImageStore, snapshots: Snapshots, volumes: VolumeStore, in_use: InUse) -> None:
+    def __init__(
+        self, state_dir: Path, images: ImageStore, snapshots: Snapshots, volumes: VolumeStore, in_use: InUse
+    ) -> None:
+        self._state_dir = state_dir
         self._images = images
         self._snapshots = snapshots
         self._volumes = volumes
         self._in_use = in_use
 
-    def measure(self, call: calls.DiskUsageCall) -> list[calls.DiskUsage]:
+    def measure(self, call: calls.DiskUsageCall) -> calls.DiskUsageResult:
         """Returns the requested categories. Blocks."""
         if call.only_containers:
-            return [container_usage(self._snapshots, self._in_use.containers())]
-        return disk_usage(
+            return calls.DiskUsageResult(usages=[container_usage(self._snapshots, self._in_use.containers())])
+        usages = disk_usage(
             self._images,
             self._snapshots,
             self._volumes,
@@ -37,6 +41,11 @@ class DiskMeter:
             volumes_in_use={volume.name for volume in self._volumes.list() if self._in_use.volume_users(volume.name)},
             running=self._in_use.containers(),
         )
+        logs = {path.name: files.tree_bytes(path) for path in _entries(self._state_dir / "logs") if path.is_dir()}
+        active = logs.keys() & set(self._in_use.containers())
+        # Nothing is reclaimable, because no prune removes logs.
+        usages.append(calls.DiskUsage(kind="Logs", total=len(logs), active=len(active), size_bytes=sum(logs.values())))
+        return calls.DiskUsageResult(usages=usages, disks=read_disks(self._state_dir))
 
 
 def disk_usage(

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
+from orch_agent.host.capacity import read_memory
 from orch_agent.observability.request_history import RequestHistory
 from orch_agent.observability.usage_history import Reading, UsageHistory
 from orch_agent.runtime import Runtime
@@ -126,13 +127,11 @@ class UsageRecorder:
         user, nice, system, _idle, _waiting, interrupts, soft_interrupts = ticks
         busy_ns = (user + nice + system + interrupts + soft_interrupts) * 1e9 / os.sysconf("SC_CLK_TCK")
         before, self._node_counter = self._node_counter, _Counter(busy_ns, now_unix_ms())
-        lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
-        memory = {words[0]: int(words[1]) * 1024 for words in map(str.split, lines)}
         self._disk_size_bytes = used_bytes = 0
         with suppress(OSError):
             _, used_bytes, free_bytes = shutil.disk_usage(self._file.parent.parent)
             self._disk_size_bytes = used_bytes + free_bytes  # without the reserve, as in df(1)
-        return Reading(_cores(before, self._node_counter), memory["MemTotal:"] - memory["MemAvailable:"], used_bytes)
+        return Reading(_cores(before, self._node_counter), read_memory().used, used_bytes)
 
     def _record(self, at_unix_ms: int, tasks: list[tuple[Task, Reading]], ended: list[tuple[Task, TaskStatus]]) -> None:
         node = self._read_node()

@@ -93,7 +93,7 @@ class NodeCallHandler:
         """Answers the calls that block on the disk or on a registry."""
         match call.WhichOneof("call"):
             case "disk_usage":
-                result.disk_usage.usages.extend(self.disk.measure(call.disk_usage))
+                result.disk_usage.CopyFrom(self.disk.measure(call.disk_usage))
             case "usage":
                 result.usage.CopyFrom(self.usage.answer(call.usage))
             case "image_list":

@@ -8,7 +8,7 @@ import itertools
 import os
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 #: How often callers should check. Most checks cost one statvfs(2).
@@ -21,7 +21,7 @@ _ENTRY_BYTES = 4096  # the minimum charge per file, so that empty files cannot e
 _SPARE_BYTES = 1 << 16  # for what `reserve` cannot foresee, such as parent directories that are copied up
 
 
-class _TooDeepError(Exception):
+class TooDeepError(Exception):
     """The tree is deeper than `DEPTH_MAX`."""
 
 
@@ -58,7 +58,7 @@ class LayerLimit:
             return ""
         try:
             self._room_bytes = self._measure_room()
-        except _TooDeepError:
+        except TooDeepError:
             return f"the writable layer has directories nested more than {DEPTH_MAX} levels deep"
         self._measure_at_s = time.monotonic() + _MEASURE_INTERVAL_S
         if self._room_bytes >= 0:
@@ -69,7 +69,7 @@ class LayerLimit:
         """Returns whether a new file fits, and counts it if so. Use either this or `violation`. This call blocks."""
         needed_bytes = size_bytes + 2 * _ENTRY_BYTES  # its last block, and its share of the directory
         if self._room_bytes < needed_bytes:
-            with contextlib.suppress(_TooDeepError):
+            with contextlib.suppress(TooDeepError):
                 self._room_bytes = self._measure_room() - _SPARE_BYTES
         if self._room_bytes < needed_bytes:
             return False
@@ -79,7 +79,7 @@ class LayerLimit:
     def _measure_room(self) -> int:
         room_bytes = self._limit_bytes
         seen: set[tuple[int, int]] = set()
-        for status in itertools.chain(_walk(self._upper, None, 0), _deleted_files(self._pid, self._upper)):
+        for status in itertools.chain(walk(self._upper), _deleted_files(self._pid, self._upper)):
             if status.st_nlink != 1:  # The file may have several names, or be deleted and open in several processes.
                 if (status.st_dev, status.st_ino) in seen:
                     continue
@@ -90,9 +90,16 @@ class LayerLimit:
         return room_bytes
 
 
-def _walk(name: str, parent_fd: int | None, depth: int) -> Iterator[os.stat_result]:
+def walk(
+    name: str, parent_fd: int | None = None, depth: int = 0, *, device: int | None = None
+) -> Generator[os.stat_result, None, None]:
+    """Yields the status of everything below a directory, or only of what is on `device`.
+
+    Raises:
+        TooDeepError: the tree is deeper than `DEPTH_MAX`.
+    """
     if depth > DEPTH_MAX:
-        raise _TooDeepError
+        raise TooDeepError
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # removed or replaced during the walk
         fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
         stack.callback(os.close, fd)
@@ -101,9 +108,11 @@ def _walk(name: str, parent_fd: int | None, depth: int) -> Iterator[os.stat_resu
                 status = entry.stat(follow_symlinks=False)
             except OSError:
                 continue
+            if device not in (None, status.st_dev):
+                continue
             yield status
             if stat.S_ISDIR(status.st_mode):
-                yield from _walk(entry.name, fd, depth + 1)
+                yield from walk(entry.name, fd, depth + 1, device=device)
 
 
 def _deleted_files(pid: int, upper: str) -> Iterator[os.stat_result]:

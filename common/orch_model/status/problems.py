@@ -24,6 +24,7 @@ from orch_model.status.request_problems import request_problems
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
+from orch_model.status.shortage_problems import blocking_shortage, shortage_problems
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
@@ -84,6 +85,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *upgrade_problems(snapshot),
         *backup_problems(snapshot),
         *nodes.values(),
+        *shortage_problems(snapshot),
         *_certificates(snapshot, nodes),
         *services,
         *route_problems(snapshot),
@@ -120,6 +122,7 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
     since_ms = node.status.since_unix_ms if is_down else 0
     severity = _WARNING if is_drained or node.description.stop_reason else _CRITICAL
     command = f"orch explain {quote(name)}"
+    caused_by = ""
     has_left = is_down and node.description.stop_reason == NODE_STOP_REASON_LEAVE
     if has_left and not is_lost_manager:
         summary = "has left the cluster"
@@ -155,6 +158,7 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         severity = _WARNING
         summary = "cannot start tasks"
         cause = node_problems(node)
+        caused_by = blocking_shortage(node)
         advice = "Its tasks keep running. Look at orchd's log on that host. If a disk is full, see what uses it."
         command = f"orch system df --node {quote(name)}"
     repair = Repair(RepairKind.REMOVE_NODE, node.id) if is_down else None
@@ -169,6 +173,7 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         command,
         since_unix_ms=since_ms,
         repair=repair,
+        caused_by=caused_by,
     )
 
 

@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} cannot start tasks"
           action: "Read the PROBLEMS column of orch node ls."
+      - alert: OrchNodeShortage
+        # The node has already applied the threshold and the duration.
+        expr: max by (node, resource) (orch_node_shortage) unless on (node) orch_node_state{state="down"}
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node {{ $labels.node }} is nearly out of {{ $labels.resource }}"
+          action: "Run orch status, which names the largest consumers."
       - alert: OrchCommitSlow
         expr: orch:raft_commit_seconds:p99_5m > 0.5
         for: 5m

@@ -111,6 +111,23 @@ tests:
             exp_annotations:
               summary: "Node n2 cannot start tasks"
               action: "Read the PROBLEMS column of orch node ls."
+  - name: a shortage raises an alert unless its node is down
+    interval: 30s
+    input_series:
+      - series: 'orch_node_shortage{node="n1", resource="space", instance="m1"}'
+        values: "1x4"
+      - series: 'orch_node_shortage{node="n2", resource="memory", instance="m1"}'
+        values: "1x4"
+      - series: 'orch_node_state{node="n2", state="down", instance="m1"}'
+        values: "1x4"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: OrchNodeShortage
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: n1, resource: space}
+            exp_annotations:
+              summary: "Node n1 is nearly out of space"
+              action: "Run orch status, which names the largest consumers."
   - name: six failures in ten minutes are a crash loop, whatever their reasons
     interval: 30s
     input_series:

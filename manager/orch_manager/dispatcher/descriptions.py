@@ -43,6 +43,10 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
         accepted.ClearField("data_path_address")
     accepted.problems[:] = _printable(reported.problems)
     accepted.device_problems[:] = _printable(reported.device_problems)
+    for shortage in accepted.shortages:
+        (shortage.capacity.path,) = _printable([shortage.capacity.path])
+        for consumer in shortage.consumers:
+            (consumer.name,) = _printable([consumer.name])
     del accepted.devices[:]
     if sum(len(device.hardware) for device in reported.devices) > _HARDWARE_ENTRIES:
         accepted.device_problems.insert(0, "its CDI specifications have too many device nodes")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from orch_manager.dispatcher.data_paths import conflict_reason, drop_taken_key
 from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.state.node_names import check_node_name, rename_notice, set_node_message
+from orch_manager.state.owners import owner_by_name
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
@@ -14,6 +15,8 @@ from orch_proto.objects_pb2 import (
     NodeDescription,
     NodeState,
     NodeStopReason,
+    Service,
+    Volume,
 )
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.audit import record_refusal
@@ -42,6 +45,7 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     elif reported:
         check_node_name(transaction, node_id, reported, f"cannot attach node {node_id}")
     key_notice = drop_taken_key(transaction, node_id, description)
+    _accept_shortages(transaction, description)
     node.description.CopyFrom(description)
     node.status.restored = False
     if address:
@@ -53,6 +57,15 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     if node.SerializeToString(deterministic=True) != before:
         transaction.update(node)
     return ""
+
+
+def _accept_shortages(transaction: Transaction, description: NodeDescription) -> None:
+    """Records who may see the name of each consumer, whatever the node claims."""
+    if description.shortages and not is_converted(cluster_of(transaction)):
+        description.ClearField("shortages")  # a manager of 0.1.0 stops at an unknown field
+    for shortage in description.shortages:
+        for consumer in shortage.consumers:
+            consumer.team = owner_by_name(transaction, Volume if consumer.kind == "volume" else Service, consumer.name)
 
 
 def _set_notice(transaction: Transaction, node: Node, reported: str, key_notice: str) -> None:

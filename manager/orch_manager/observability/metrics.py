@@ -28,6 +28,7 @@ from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
+from orch_model.shortages import RESOURCES
 from orch_model.status.backup_problems import is_overdue
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.control_pb2 import TaskCounts
@@ -327,6 +328,7 @@ class ObjectCollector:
     def _nodes(self) -> Iterator[Metric]:
         each = GaugeMetricFamily("orch_node_state", "1 for the state a node is in.", labels=["node", "state"])
         total = GaugeMetricFamily("orch_nodes", "Nodes by state.", labels=["state"])
+        short = GaugeMetricFamily("orch_node_shortage", "1 for what a node is short of.", labels=["node", "resource"])
         counted: Counter[str] = Counter(dict.fromkeys(NODE_STATUSES, 0))
         nodes = self._store.all(Node)
         names = Counter(node.description.hostname for node in nodes)
@@ -336,6 +338,9 @@ class ObjectCollector:
             current = node_status(node)
             counted[current] += 1
             each.add_metric([name or node.id, current], 1)
+            for resource in {item.capacity.resource for item in node.description.shortages}.intersection(RESOURCES):
+                short.add_metric([name or node.id, resource], 1)
+        yield short
         for state, count in counted.items():
             total.add_metric([state], count)
         yield each

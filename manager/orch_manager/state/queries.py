@@ -13,6 +13,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.prune_filters import has_label
 from orch_model.services.modes import is_standalone
+from orch_model.shortages import hide_consumers
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
@@ -30,6 +31,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind, TaskState
+from orch_rpc.authorization import current_call
 from orch_rpc.certificates import bundle_digest, subject_and_key
 from orch_rpc.errors import InvalidArgument
 
@@ -91,7 +93,7 @@ def _summarize(root: RootCa) -> None:
 
 
 def redacted(item: StoreObject) -> Object:
-    """Returns a copy of an object without secret data, keys, tokens, passwords, users or teams."""
+    """Returns a copy of an object without secret data, keys, tokens, passwords, users, teams or other teams' names."""
     view = item
     if isinstance(item, Secret):
         view = copy_of(item)
@@ -124,6 +126,7 @@ def redacted(item: StoreObject) -> Object:
     shown.CopyFrom(view)
     if isinstance(shown, Node):
         shown.certificate.ClearField("csr_pem")
+        hide_consumers(shown, current_call().caller.may_see)
     elif not isinstance(shown, Task) or shown.spec.container.mounts:
         hide_passwords(shown)
     return wrapper

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -14,8 +15,10 @@ from orch_cli.output.images import IMAGES, image_rows
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size
+from orch_model.shortages import used_percent
 from orch_proto.node_pb2 import DiskUsage, ImagePruneResult
 from orch_proto.objects_pb2 import NodeState
+from orch_proto.types_pb2 import Capacity
 from orch_support.text import natural_key
 
 
@@ -42,6 +45,28 @@ USAGES: Final = Listing[_NodeUsage](
 )
 
 
+class _Disk(NamedTuple):
+    node: str
+    space: Capacity
+    inodes: Capacity | None
+
+
+def _disks(node: str, capacities: Sequence[Capacity]) -> list[_Disk]:
+    inodes = {each.path: each for each in capacities if each.resource == "inodes"}
+    return [_Disk(node, each, inodes.get(each.path)) for each in capacities if each.resource == "space"]
+
+
+_DISKS: Final = Listing[_Disk](
+    columns=(
+        Column("Node", "NODE", lambda each: each.node),
+        Column("Disk", "DISK", lambda each: each.space.path),
+        Column("Size", "SIZE", lambda each: format_size(each.space.used + each.space.free)),
+        Column("Free", "FREE", lambda each: format_size(each.space.free)),
+        Column("Used", "USED", lambda each: f"{used_percent(each.space):.0f}%"),
+        Column("Inodes", "INODES USED", lambda each: f"{used_percent(each.inodes):.0f}%" if each.inodes else ""),
+    ),
+    quiet="Free",
+)
 IMAGE_USAGES: Final = Listing(
     IMAGES.select("Node", "Repository", "Tag", "ID", "Size", "SharedSize", "UniqueSize"), quiet="ID"
 )
@@ -62,10 +87,14 @@ async def _run_df(arguments: argparse.Namespace) -> int:
             print_listing(IMAGE_USAGES, rows, arguments)
             return EXIT_OK
         nodes = await cluster.images.disk_usage(node=arguments.node)
-    rows = []
+    rows, disks = [], []
     for node in sorted(nodes, key=lambda each: natural_key(each.hostname)):
         rows += USAGES.rows(_NodeUsage(node.hostname or node.node_id, usage) for usage in node.value.usages)
+        disks += _DISKS.rows(_disks(node.hostname or node.node_id, node.value.disks))
     print_listing(USAGES, rows, arguments)
+    if disks and arguments.format == "table" and not arguments.quiet:  # scripts expect one kind of row
+        print()
+        print_listing(_DISKS, disks, arguments)
     return EXIT_OK
 
 

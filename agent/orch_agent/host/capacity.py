@@ -1,0 +1,64 @@
+"""Reads how full the node's disks and memory are."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import Final
+
+from orch_proto.types_pb2 import Capacity
+from orch_runtime.cgroups import read_cgroup_mounts
+from orch_runtime.cgroups.interface import read_number, read_table
+
+#: The parts of the state directory that may each be on a file system of their own.
+_DIRECTORIES: Final = ("", "volumes", "images", "snapshots", "logs", "manager")
+#: For cgroup v2 and v1: the files with the limit and the usage, and the entries of memory.stat that count caches.
+_CGROUP_FILES: Final = (
+    ("memory.max", "memory.current", ("active_file", "inactive_file", "slab_reclaimable")),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
+)
+
+
+def read_disks(state_dir: Path, ignored: str = "") -> list[Capacity]:
+    """Returns the space and the inodes of each file system but that of `ignored`, as df(1) counts them. Blocks."""
+    disks: dict[int, tuple[str, os.statvfs_result]] = {}
+    for name in _DIRECTORIES:
+        directory = state_dir / name
+        with suppress(OSError):  # it does not exist yet, or `NodeHealth` reports it
+            if (device := directory.stat().st_dev) not in disks:
+                disks[device] = str(directory), os.statvfs(directory)
+    if ignored:
+        with suppress(OSError):
+            disks.pop(Path(ignored).stat().st_dev, None)
+    found = []
+    for path, disk in disks.values():
+        used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+        found.append(Capacity(resource="space", path=path, used=used_bytes, free=disk.f_bavail * disk.f_frsize))
+        if disk.f_files > disk.f_ffree:  # some file systems do not count inodes
+            found.append(Capacity(resource="inodes", path=path, used=disk.f_files - disk.f_ffree, free=disk.f_favail))
+    return found
+
+
+def memory_cgroups(parent: str) -> list[Path]:
+    """Returns the directories of the cgroups whose limits bind all containers: `parent` and its ancestors."""
+    controllers, unified = read_cgroup_mounts()
+    mount = controllers.get("memory", unified)
+    relative = PurePath(parent.lstrip("/"))
+    return [Path(mount, each) for each in (relative, *relative.parents)] if mount else []
+
+
+def read_memory(cgroups: Sequence[Path] = ()) -> Capacity:
+    """Returns the memory of the host, or that of one of the cgroups if it has less left. Caches count as free."""
+    lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
+    host = {words[0]: int(words[1]) * 1024 for words in map(str.split, lines)}
+    found = [Capacity(resource="memory", used=host["MemTotal:"] - host["MemAvailable:"], free=host["MemAvailable:"])]
+    for cgroup in cgroups:
+        for limit_file, usage_file, caches in _CGROUP_FILES:
+            limit = read_number(f"{cgroup}/{limit_file}")
+            if 0 < limit < host["MemTotal:"]:
+                table = read_table(f"{cgroup}/memory.stat")
+                used = max(read_number(f"{cgroup}/{usage_file}") - sum(table.get(name, 0) for name in caches), 0)
+                found.append(Capacity(resource="memory", used=used, free=max(limit - used, 0)))
+    return min(found, key=lambda each: each.free)

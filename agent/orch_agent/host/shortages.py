@@ -1,0 +1,144 @@
+"""Decides whether the node is short of space, inodes or memory (decision 101)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from orch_model.shortages import used_percent
+from orch_model.status.alarm import Alarm
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Consumer, NodeDescription, Shortage
+from orch_proto.types_pb2 import Capacity
+from orch_support import loggers
+from orch_support.cancellation import TaskGroup
+from orch_support.clock import now_unix_ms
+from orch_support.state_files import write_file
+from orch_support.waiting import until_tick_s
+
+_log = loggers.get("node")
+#: A multiple of the other checks' interval, so that an idle node wakes no more often.
+_INTERVAL_S: Final = 2 * defaults.NODE_CHECK_INTERVAL_MS / 1000
+#: A shortage is described again when it has changed by this many percentage points.
+_MARKED_CHANGE: Final = 2
+#: How often its consumers are measured if it does not change.
+_REFRESH_MINUTES: Final = 15
+#: A resource and its path.
+_Key = tuple[str, str]
+
+
+class ShortageMonitor:
+    """Keeps the node's shortages.
+
+    Args:
+        file: keeps them for the next orchd. It must not be on a disk that may be full.
+        read: returns the present figures.
+        find_consumers: returns what uses a resource. It may take long.
+    """
+
+    def __init__(
+        self,
+        file: Path,
+        read: Callable[[], Awaitable[Sequence[Capacity]]],
+        find_consumers: Callable[[Capacity], Awaitable[Sequence[Consumer]]],
+    ) -> None:
+        self._file = file
+        self._read = read
+        self._find_consumers = find_consumers
+        self._shortages: dict[_Key, Shortage] = {}
+        with suppress(OSError, DecodeError):
+            saved = NodeDescription.FromString(file.read_bytes())
+            self._shortages = {_key(each.capacity): each for each in saved.shortages}
+        #: The latest figures that were high. A short dip must not be reported as the extent of a shortage.
+        self._readings = {key: each.capacity for key, each in self._shortages.items()}
+        self._alarms = dict.fromkeys(self._shortages, Alarm(is_raised=True))
+
+    @property
+    def shortages(self) -> list[Shortage]:
+        """What the node is short of."""
+        return list(self._shortages.values())
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Takes readings until cancelled, and calls `on_change` whenever `shortages` changes."""
+        describing: dict[_Key, asyncio.Task[None]] = {}
+        async with TaskGroup() as group:
+            while True:
+                try:
+                    readings = {_key(each): each for each in await self._read()}
+                except OSError as error:
+                    _log.warning("node.capacity_unknown", why=str(error))
+                else:
+                    self._judge(readings, on_change)
+                    for key in describing.keys() - self._shortages.keys():
+                        describing.pop(key).cancel()
+                    for key in self._shortages.keys() - describing.keys():
+                        describing[key] = group.create_task(self._describe(key, on_change))
+                await asyncio.sleep(until_tick_s(_INTERVAL_S))
+
+    def _judge(self, readings: dict[_Key, Capacity], on_change: Callable[[], None]) -> None:
+        now_s = asyncio.get_running_loop().time()
+        self._alarms = {
+            key: _after(self._alarms.get(key, Alarm()), reading, now_s) for key, reading in readings.items()
+        }
+        self._readings |= {
+            key: each for key, each in readings.items() if used_percent(each) >= defaults.SHORTAGE_END_PERCENT
+        }
+        raised = {key for key, alarm in self._alarms.items() if alarm.is_raised}
+        for key in raised.symmetric_difference(self._shortages):
+            resource, path = key
+            if key in raised:
+                self._shortages[key] = Shortage(capacity=self._readings[key], since_unix_ms=now_unix_ms())
+                _log.warning("node.shortage", resource=resource, path=path)
+            else:
+                del self._shortages[key]
+                _log.info("node.shortage_ended", resource=resource, path=path)
+            self._publish(on_change)
+
+    async def _describe(self, key: _Key, on_change: Callable[[], None]) -> None:
+        """Keeps the figures and consumers of a shortage roughly current. Each change costs the managers a write."""
+        while True:
+            old = self._shortages[key]
+            new = Shortage(capacity=self._readings[key], since_unix_ms=old.since_unix_ms)
+            try:
+                found = await self._find_consumers(new.capacity)
+            except Exception as error:  # the shortage matters more than its details
+                _log.exception("node.consumers_unknown", error)
+                found = old.consumers
+            # What has less than a hundredth explains nothing.
+            notable = (each for each in found if each.is_partial or each.amount * 100 >= new.capacity.used)
+            new.consumers.extend(sorted(notable, key=lambda each: -each.amount)[: defaults.SHORTAGE_CONSUMERS])
+            if self._has_moved(key) or _names(new) != _names(old):
+                self._shortages[key] = new
+                self._publish(on_change)
+            for _ in range(_REFRESH_MINUTES):
+                await asyncio.sleep(60)
+                if self._has_moved(key):
+                    break
+
+    def _has_moved(self, key: _Key) -> bool:
+        return abs(used_percent(self._readings[key]) - used_percent(self._shortages[key].capacity)) >= _MARKED_CHANGE
+
+    def _publish(self, on_change: Callable[[], None]) -> None:
+        with suppress(OSError):  # the next orchd then judges anew
+            write_file(self._file, NodeDescription(shortages=self.shortages).SerializeToString(), durable=False)
+        on_change()
+
+
+def _after(alarm: Alarm, reading: Capacity, now_s: float) -> Alarm:
+    percent, duration_ms = defaults.SHORTAGE_PERCENT, defaults.SHORTAGE_MS
+    if alarm.is_raised:
+        percent, duration_ms = defaults.SHORTAGE_END_PERCENT, defaults.SHORTAGE_END_MS
+    return alarm.after(now_s, is_bad=used_percent(reading) >= percent, duration_s=duration_ms / 1000)
+
+
+def _key(capacity: Capacity) -> _Key:
+    return capacity.resource, capacity.path
+
+
+def _names(shortage: Shortage) -> list[tuple[str, str]]:
+    return [(each.kind, each.name) for each in shortage.consumers]

@@ -1,0 +1,125 @@
+"""Finds what fills a disk or the memory. Unlike ``system df``, it runs unasked, so it examines only so many files."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+import threading
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from orch_agent.runtime import Runtime
+from orch_agent.task.controller import TaskController
+from orch_builder.cache.build_cache import BuildCache
+from orch_images.layers.size_limit import TooDeepError, walk
+from orch_images.store import ImageStore
+from orch_model.services.modes import is_standalone
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Consumer
+from orch_proto.types_pb2 import Capacity
+
+_BLOCK_BYTES: Final = 512  # The unit of st_blocks; see stat(2).
+#: The kinds of consumers by their directories, besides the volumes. All others count as "state".
+_KINDS: Final = {"images": "images", "uploads": "images", "snapshots": "layers", "logs": "logs"}
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerFinder:
+    """Measures the consumers on this node."""
+
+    state_dir: Path
+    images: ImageStore
+    runtime: Runtime
+    #: A live view of the node's tasks by ID.
+    controllers: Mapping[str, TaskController]
+
+    async def find(self, capacity: Capacity) -> list[Consumer]:
+        """Returns what uses a resource, in no order."""
+        if capacity.resource == "memory":
+            return _with_rest(await self._services(), capacity, "processes")
+        stop = threading.Event()
+        try:
+            return await asyncio.to_thread(disk_consumers, self.state_dir, self.images, capacity, stop)
+        finally:
+            stop.set()
+
+    async def _services(self) -> list[Consumer]:
+        amounts: Counter[tuple[str, str]] = Counter()
+        for container in await self.runtime.stats():
+            if controller := self.controllers.get(container.id):
+                kind = "container" if is_standalone(controller.task) else "service"
+                amounts[kind, controller.task.service_name] += container.memory_working_set_bytes
+        return [Consumer(kind=kind, name=name, amount=amount) for (kind, name), amount in amounts.items()]
+
+
+def disk_consumers(state_dir: Path, images: ImageStore, capacity: Capacity, stop: threading.Event) -> list[Consumer]:
+    """Returns what uses the space or the inodes of one file system. Blocks until it is done or `stop` is set."""
+    device = Path(capacity.path).stat().st_dev
+    trees = dict(_trees(state_dir, device))
+    amounts: dict[Path, int] = {}
+    unfinished = list(trees)
+    # Each tree gets an equal share of the work. Most are small, so the second round has much more for the others.
+    for entries in (defaults.SHORTAGE_FILES // 5, defaults.SHORTAGE_FILES * 4 // 5):
+        waiting, unfinished = unfinished, []
+        for path in waiting:
+            amounts[path], is_complete = _measure(path, device, capacity, entries // len(waiting), stop)
+            if not is_complete:
+                unfinished.append(path)
+    found = {(kind, name): Consumer(kind=kind, name=name) for kind, name in trees.values()}
+    for path, key in trees.items():
+        found[key].amount += amounts[path]
+    for path in unfinished:
+        found[trees[path]].is_partial = True
+    consumers = list(found.values())
+    if capacity.resource == "space" and images.root in trees:
+        consumers.append(_split_off_cache(found["images", ""], images))
+    return _with_rest(consumers, capacity, "uncounted" if unfinished else "files")
+
+
+def _trees(state_dir: Path, device: int) -> Iterator[tuple[Path, tuple[str, str]]]:
+    """Yields the directories on a device, each with the kind and the name of its consumer."""
+    volumes = state_dir / "volumes"
+    for path in (*state_dir.iterdir(), *volumes.glob("*")):
+        with suppress(OSError):  # removed meanwhile
+            if path == volumes or not path.is_dir() or path.stat().st_dev != device:
+                continue
+            if path.parent == volumes and not path.name.startswith("."):
+                yield path, ("volume", path.name)
+            else:
+                yield path, (_KINDS.get(path.name, "state"), "")
+
+
+def _measure(path: Path, device: int, capacity: Capacity, entries: int, stop: threading.Event) -> tuple[int, bool]:
+    """Returns what the first entries of a tree use, and whether they were all."""
+    counts_inodes = capacity.resource == "inodes"
+    total = 0.0
+    is_complete = False
+    with suppress(TooDeepError), closing(walk(os.path.realpath(path), device=device)) as statuses:
+        for status in islice(statuses, entries):
+            if stop.is_set():
+                break
+            amount = 1 if counts_inodes else status.st_blocks * _BLOCK_BYTES
+            names = 1 if stat.S_ISDIR(status.st_mode) else max(status.st_nlink, 1)
+            total += amount / names
+        is_complete = next(statuses, None) is None
+    return round(total), is_complete
+
+
+def _split_off_cache(store: Consumer, images: ImageStore) -> Consumer:
+    """Takes the build cache out of the image store's amount. The recorded sizes make up for an unfinished walk."""
+    cache_bytes = BuildCache(images).usage().size_bytes
+    store.amount = max(store.amount - cache_bytes, 0)
+    if store.is_partial:
+        layers = map(images.layers.get, {chain for image in images.list() for chain in image.chain_ids})
+        store.amount = max(store.amount, sum(layer.size_bytes for layer in layers if layer))
+    return Consumer(kind="cache", amount=cache_bytes)
+
+
+def _with_rest(consumers: list[Consumer], capacity: Capacity, kind: str) -> list[Consumer]:
+    return [*consumers, Consumer(kind=kind, amount=max(capacity.used - sum(each.amount for each in consumers), 0))]

@@ -1,0 +1,26 @@
+"""What nodes, managers and clients share about a node's shortages of space, inodes and memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from orch_proto.objects_pb2 import Node
+from orch_proto.types_pb2 import Capacity
+
+RESOURCES: Final = ("space", "inodes", "memory")
+#: Gives orchd a path on a file system that is never a shortage. A playground names the disk of its host.
+IGNORED_DISK_VARIABLE: Final = "ORCHD_IGNORED_DISK"
+
+
+def used_percent(capacity: Capacity) -> float:
+    """Returns how much of a resource is in use. That is 0 for a file system without a size."""
+    return 100 * capacity.used / max(capacity.used + capacity.free, 1)
+
+
+def hide_consumers(node: Node, may_see: Callable[[str], bool]) -> None:
+    """Removes the names of the consumers whose teams the reader may not see, in place."""
+    for shortage in node.description.shortages:
+        for consumer in shortage.consumers:
+            if not may_see(consumer.team):
+                consumer.name = consumer.team = ""

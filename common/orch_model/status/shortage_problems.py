@@ -1,0 +1,126 @@
+"""Words the shortages that nodes report: of space, inodes and memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from shlex import quote
+from typing import Final, NamedTuple
+
+from orch_model.shortages import RESOURCES, used_percent
+from orch_model.status.problem import ClusterProblem, Severity
+from orch_model.status.snapshot import Snapshot
+from orch_proto.objects_pb2 import Consumer, Node, Shortage
+from orch_proto.types_pb2 import Capacity
+from orch_support.units import format_size_bytes
+
+
+class _Wording(NamedTuple):
+    """What a kind of consumer is called, and what to do if it is the largest."""
+
+    label: str
+    advice: str
+    command: str = "orch system df --node {node}"
+
+
+_STATS: Final = "orch stats --no-stream"
+_SEARCH: Final = "Find the files on that host with `{du}`, and delete some or enlarge the disk."
+_ANY_DISK: Final = _Wording("other data", "Delete what is not needed, or enlarge the disk.")
+_ANY_MEMORY: Final = _Wording("other programs", "Stop what is not needed, or give the node more memory.", _STATS)
+_WORDINGS: Final = {
+    "volume": _Wording(
+        "volume", "Delete files in the volume, enlarge the disk, or run `orch volume move {name} NODE`."
+    ),
+    "images": _Wording("images", "Remove the unused images, or enlarge the disk.", "orch image prune -a --node {node}"),
+    "cache": _Wording("the build cache", "Remove the build cache.", "orch builder prune --node {node}"),
+    "layers": _Wording(
+        "container layers",
+        "Containers write outside their volumes. Replace or remove them, and lower their `storage_opt.size`.",
+    ),
+    "logs": _Wording("logs", "Lower `max-size` in the `logging` options of noisy services, or enlarge the disk."),
+    "state": _Wording("orch's state", "Enlarge the disk. Do not delete files in orch's state directory."),
+    "files": _Wording("files outside orch", _SEARCH),
+    "uncounted": _Wording("files outside orch or not counted", _SEARCH),
+    "service": _Wording(
+        "service",
+        "Set the memory of {name} in `deploy.resources`: a limit caps it, and a reservation makes orch choose a node "
+        "with room. Or give the node more memory.",
+        _STATS,
+    ),
+    "container": _Wording("container", "Stop {name}, limit its memory, or give the node more memory.", _STATS),
+    "processes": _Wording(
+        "programs outside containers",
+        "Find them on that host with `ps aux --sort=-rss`, or give the node more memory.",
+        "orch node inspect {node}",
+    ),
+}
+_NAMED_KINDS: Final = ("volume", "service", "container")
+
+
+def shortage_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields the shortages of the nodes that are up."""
+    for node in snapshot.nodes.values():
+        if node.description.shortages and node.id not in snapshot.down:
+            for shortage in node.description.shortages:
+                if shortage.capacity.resource in RESOURCES:
+                    yield _problem(node, snapshot.node_name(node.id), shortage)
+
+
+def blocking_shortage(node: Node) -> str:
+    """Returns the key of the shortage that explains why a node cannot start tasks, or an empty string."""
+    disks = (each for each in node.description.shortages if each.blocks_tasks)
+    return next((_key(node, each.capacity) for each in disks if each.capacity.resource in RESOURCES), "")
+
+
+def _key(node: Node, capacity: Capacity) -> str:
+    return f"node/{node.id}/{capacity.resource}{capacity.path}"
+
+
+def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
+    capacity = shortage.capacity
+    percent = f"{used_percent(capacity):.0f}%"
+    left = f"{_amount(capacity, capacity.free)} of {_amount(capacity, capacity.used + capacity.free)}"
+    fallback = _ANY_DISK
+    if capacity.resource == "memory":
+        summary, cause, fallback = f"is short of memory ({percent} in use)", f"{left} is available", _ANY_MEMORY
+    elif capacity.resource == "inodes":
+        summary = f"has a disk that is nearly out of inodes ({percent} in use)"
+        cause = f"{capacity.path} has {left} inodes free"
+    else:
+        summary, cause = f"has a disk that is {percent} full", f"{capacity.path} has {left} free"
+    if shortage.consumers:
+        cause += "; most is used by " + ", ".join(_consumer(capacity, each, fallback) for each in shortage.consumers)
+    largest = next(iter(shortage.consumers), Consumer())
+    wording = _WORDINGS.get(largest.kind, fallback)
+    if _is_hidden(largest):
+        wording = fallback._replace(advice="Ask an admin to make room on the node.")
+    option = "--inodes" if capacity.resource == "inodes" else "-h"
+    du = f"du -x -d2 {option} $(stat -c %m {quote(capacity.path)})"
+    return ClusterProblem(
+        _key(node, capacity),
+        Severity.WARNING,
+        "node",
+        name,
+        summary,
+        cause,
+        wording.advice.format(name=quote(largest.name), du=du),
+        wording.command.format(node=quote(name)),
+        since_unix_ms=shortage.since_unix_ms,
+    )
+
+
+def _is_hidden(consumer: Consumer) -> bool:
+    return consumer.kind in _NAMED_KINDS and not consumer.name
+
+
+def _consumer(capacity: Capacity, consumer: Consumer, fallback: _Wording) -> str:
+    label = _WORDINGS.get(consumer.kind, fallback).label
+    label = f"a {label} outside your stacks" if _is_hidden(consumer) else f"{label} {consumer.name}".rstrip()
+    return f"{label} ({'at least ' if consumer.is_partial else ''}{_amount(capacity, consumer.amount)})"
+
+
+def _amount(capacity: Capacity, amount: int) -> str:
+    """Formats a count, or a size that is rounded to the largest unit that leaves two digits."""
+    if capacity.resource == "inodes":
+        return f"{amount:,}"
+    unit = next((1 << bits for bits in (40, 30, 20) if amount >= 10 << bits), 1 << 10)
+    return format_size_bytes(round(amount / unit) * unit)

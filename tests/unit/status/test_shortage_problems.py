@@ -1,0 +1,46 @@
+"""What `find_problems` says about a node's shortages."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from orch_model.shortages import hide_consumers
+from orch_model.status.problems import find_problems
+from orch_model.status.snapshot import Snapshot
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Consumer
+from orch_proto.types_pb2 import Capacity
+from unit.status.snapshots import healthy, only
+
+
+def _filled_by(*consumers: Consumer) -> Snapshot:
+    snapshot = healthy(replicas=1)
+    disk = Capacity(resource="space", path="/state", used=97 << 30, free=3 << 30)
+    snapshot.nodes["n2"].description.shortages.add(capacity=disk, consumers=consumers)
+    return snapshot
+
+
+def test_the_advice_is_for_the_largest_consumer() -> None:
+    problem = only(_filled_by(Consumer(kind="cache", amount=60 << 30), Consumer(kind="logs", amount=20 << 30)))
+    assert problem.summary == "has a disk that is 97% full"
+    assert problem.cause == "/state has 3G of 100G free; most is used by the build cache (60G), logs (20G)"
+    assert problem.command == "orch builder prune --node node-2"
+    assert only(_filled_by()).command == only(_filled_by(Consumer(kind="new"))).command
+
+
+def test_a_team_sees_only_its_own_names() -> None:
+    snapshot = _filled_by(*(Consumer(kind="volume", name=f"{team}_data", team=team) for team in ("bank", "shop")))
+    hide_consumers(snapshot.nodes["n2"], lambda team: team == "shop")
+    assert "bank" not in str(snapshot.nodes)
+    assert "shop_data" in only(snapshot).cause
+    assert "admin" in only(snapshot).advice
+
+
+def test_a_full_disk_follows_from_the_shortage_but_a_power_cut_does_not() -> None:
+    snapshot = _filled_by()
+    key = only(snapshot).key
+    node = snapshot.nodes["n2"]
+    node.description.problems.append("/state is full")
+    node.description.shortages[0].blocks_tasks = True
+    assert {each.key: each.caused_by for each in find_problems(snapshot)} == {key: "", "node/n2": key}
+    node.status.state = NODE_STATE_DOWN
+    assert not only(replace(snapshot)).caused_by
