@@ -25,6 +25,7 @@ from orch_agent.ingress.process import POLL_S, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
 from orch_model.ingress.listing import routes_digest
 from orch_model.ingress.syntax import route_name
+from orch_model.status.alarm import Alarm
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.node_pb2 import RoutesServedCall
@@ -66,6 +67,7 @@ class Ingress:
         self._driver: Driver | None = None
         self._check_at_s = 0.0
         self._has_failed = False
+        self._silence = Alarm()
         #: The PID of the process that `_counted` describes, or "". None if it has counted for an earlier agent.
         self._counted_pid = None if process.is_enabled else ""
         self._counted: dict[tuple[str, str], Counter[str]] = {}
@@ -75,7 +77,9 @@ class Ingress:
 
     @property
     def problem(self) -> str:
-        """See `HaproxyProcess.problem`."""
+        """Why this node cannot serve routes, and what to do about it. Empty if it can."""
+        if self._silence.is_raised and not self.process.problem:
+            return "HAProxy has stopped answering; orch restarts it, so check the node's load if that does not help"
         return self.process.problem
 
     @property
@@ -112,7 +116,7 @@ class Ingress:
             return  # without routes, no assignment waits for a round
         self._applied.clear()
         self._wake.set()
-        await wait_for_event(self._applied, 0 if self.problem else defaults.PROXY_CONFIRM_MS / 1000)
+        await wait_for_event(self._applied, 0 if self.process.problem else defaults.PROXY_CONFIRM_MS / 1000)
 
     async def samples(self) -> list[Sample]:
         """Returns a sample of each route and each of its servers. Empty while HAProxy does not answer."""
@@ -148,6 +152,7 @@ class Ingress:
                 with FaultBoundary("routes"):
                     async with self._lock:
                         delay_s = await self._try_round()
+                self._check_silence()
                 if self.problem != reported:
                     reported = self.problem
                     log.info("ingress.problem", problem=reported or "none")
@@ -155,6 +160,12 @@ class Ingress:
                 await wait_for_event(self._wake, delay_s)
         finally:
             self._disconnect()
+
+    def _check_silence(self) -> None:
+        """A proxy that hangs counts no errors, so the leader cannot tell that from a quiet night."""
+        is_silent = self.has_routes and not self.is_serving and self.process.is_enabled
+        duration_s = defaults.PROXY_SILENCE_MS / 1000
+        self._silence = self._silence.after(time.monotonic(), is_bad=is_silent, duration_s=duration_s)
 
     async def _try_round(self) -> float:
         """Runs a round, and returns the seconds until the next."""

@@ -129,6 +129,9 @@ PROXY_BACKENDS: Final = _group.add(
 PROXY_START_MS: Final = _group.add(
     "time for the proxy to start or reload", 30_000, "ms", "limit", "one that does not answer is started afresh"
 )
+PROXY_SILENCE_MS: Final = _group.add(
+    "silence of the proxy that is a problem", 15_000, "ms", "default", "a start or a reload takes less"
+)
 PROXY_CONFIRM_MS: Final = _group.add(
     "time for which an assignment waits for the proxy", 10_000, "ms", "limit", "a dead proxy must not stop updates"
 )
