@@ -24,6 +24,7 @@ declare -A benchmarks=(
   [build]='build.py'
   [image-pull]='image_pull.py 3'
   [backup]='backup.py'
+  [log-search]='log_search.py'
   [volumes]='volume_transfer.py'
   [docker-api]='docker_api.py'
   [commits]='raft_etcd.py --rounds 5'

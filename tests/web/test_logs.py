@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -56,20 +57,15 @@ def run(nodes: Playground, script: str) -> None:
 
 
 def test_filters_and_following(sign_in: SignIn, nodes: Playground) -> None:
-    """A bad regular expression is only reported. Scrolling up and jumping hold the lines still."""
+    """A search is for a fixed text, in either case. Scrolling up and jumping hold the lines still."""
     tab, lines = open_logs(sign_in, nodes, "shop_talk")
     run(nodes, f"seq 200; echo 'ERROR [disk] full'; echo {'a' * 60}!")
     expect(lines.last).to_contain_text("a!")
-    search, follow = tab.role("searchbox", "Filter"), tab.role("button", "Follow")
+    search, follow = tab.role("searchbox", "Search the logs"), tab.role("button", "Follow")
     search.fill("[DISK]")
     expect(tab.page.locator("mark")).to_have_text(["[disk]"])
-    tab.role("button", "Regex").click()
-    for pattern, remark in (("(a+)+$", "takes too long"), ("(", "is not valid")):
-        search.fill(pattern)
-        expect(tab.text(remark)).to_be_visible()
-    search.fill("^19[78]$")
-    expect(lines).to_have_text(["197", "198"])
     search.fill("")
+    expect(lines.last).to_contain_text("a!")
     tab.role("button", "Warnings and errors").click()
     expect(lines).to_have_text(["ERROR [disk] full"])
     tab.role("button", "Warnings and errors").click()
@@ -89,6 +85,31 @@ def test_filters_and_following(sign_in: SignIn, nodes: Playground) -> None:
     tab.role("button", "shop_count").click()
     expect(tab.text("orch logs -f shop_count shop_talk")).to_be_visible()
     expect(tab.role("region", "Log lines").get_by_text("count.1").last).to_be_in_viewport()
+
+
+@pytest.mark.parametrize("target", ["shop_talk", "shop"])
+def test_the_nodes_search(sign_in: SignIn, nodes: Playground, target: str) -> None:
+    """A line is found that the page never had, later matches follow it, and a time range limits them."""
+    text = f'Zoë "{target}"'
+    run(nodes, f"echo 'old {text}'; seq 2500; echo done {target}.")
+    wait_for(lambda: nodes.orch("logs", "--stack=shop", f"--grep=done {target}.").stdout, "the output")
+    tab = sign_in(nodes)
+    tab.go(f"logs/{target}")
+    lines = tab.page.locator(".lines li > span")
+    tab.role("searchbox", "Search the logs").fill(text.lower())
+    expect(lines).to_have_text([f"old {text}"])
+    run(nodes, f"echo other; echo 'new {text}'")
+    expect(lines).to_have_text([f"old {text}", f"new {text}"])
+
+    tab.role("combobox", "Time range").select_option("Between…")
+    tab.page.get_by_label("From", exact=True).fill("2020-01-01T00:00")
+    tab.page.get_by_label("Until").fill("2020-01-02T00:00")
+    expect(tab.text("No line matches.")).to_be_visible()
+    tab.page.get_by_label("Until").fill("2099-01-01T00:00")
+    expect(tab.page.locator("mark")).to_have_text([text, text])
+    _, *command = shlex.split(tab.page.locator(".summary code").inner_text())
+    assert nodes.orch(*command, "--raw").stdout == f"old {text}\nnew {text}\n"
+    assert nodes.orch(*command, "--raw", "--tail=1").stdout == f"new {text}\n"
 
 
 def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> None:

@@ -63,7 +63,7 @@ def test_logs_are_followed_across_nodes(tab: Tab, nodes: Playground) -> None:
     for number, task in enumerate(nodes.running("shop_web")):
         nodes.orch("exec", task.id, "sh", "-c", f"echo news {number} >/new; mv /new /say")
         expect(lines.last).to_contain_text(f"news {number}")
-    tab.role("searchbox", "Filter").fill("news")
+    tab.role("searchbox", "Search the logs").fill("news")
     expect(lines).to_have_text([re.compile(f"news {number}") for number in range(3)])
     for node in nodes.nodes:
         expect(lines.filter(has_text=node.hostname)).to_have_count(1)

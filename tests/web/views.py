@@ -33,6 +33,12 @@ class View:
     connection: str = "live"
 
 
+def _search_logs(tab: Tab) -> None:
+    tab.role("combobox", "Time range").select_option("Between…")
+    tab.role("searchbox", "Search the logs").fill("get")
+    expect(tab.page.locator("mark").last).to_be_visible()
+
+
 def _dialog(button: str) -> Callable[[Tab], None]:
     def steps(tab: Tab) -> None:
         tab.role("button", re.compile(f"^{button}")).first.click()
@@ -93,6 +99,7 @@ VIEWS: Final = (
     View("volumes", "volumes"),
     View("logs", "logs"),
     View("logs-stack", "logs/shop"),
+    View("logs-search", "logs/shop", _search_logs),
     View("logs-service", "logs/billing_worker"),
     View("events", "events"),
     View("dialog-search", steps=_search("db")),

@@ -1,4 +1,4 @@
-"""Follows logs for a page, at a rate that a browser can take however much the tasks write."""
+"""Searches and follows logs for a page, at a rate that a browser can take however much the tasks write."""
 
 from __future__ import annotations
 
@@ -83,9 +83,12 @@ async def _logs(call: Call) -> AsyncGenerator[Json | str]:
     batches = call.client.tasks.log_batches(
         *call.texts("targets"),
         stack=call.text("stack"),
-        follow=True,
+        follow=not call.flag("once"),
         tail=call.integer("tail", defaults.PAGE_LOG_LINES),
         since_unix_ms=call.integer("since"),
+        until_unix_ms=call.integer("until"),
+        grep=call.text("grep"),
+        ignore_case=bool(call.text("grep")),
         reconnect=False,
         backlog=defaults.LOG_BACKLOG_LINES,
     )

@@ -1,6 +1,7 @@
 // The lines of any services, from all nodes, in order of time.
-import { clock, link, number, sentence } from "./format.js";
-import { KEPT, useLogLines, useMatches } from "./log-lines.js";
+import { clock, link, number, sentence, shortDate } from "./format.js";
+import { KEPT, useLogLines } from "./log-lines.js";
+import { SearchFields, logsCommand, marked } from "./log-search.js";
 import { At, Empty, Failure, Heading, Loading, Toggle, memo } from "./parts.js";
 import { named, now, services, servicesOf, shortName, sorted, stacks, taskName, tasks } from "./state.js";
 import { html, useRef, useState } from "./vendor/preact.js";
@@ -34,18 +35,15 @@ function resolve(names) {
 /** `target` names a stack, a task, or services with commas between them. Without it, the user chooses. */
 export function Logs({ target }) {
   const [names, setNames] = useState(target ? target.split(",") : []);
-  const [query, setQuery] = useState("");
-  const [isRegex, setRegex] = useState(false);
+  const [search, setSearch] = useState(null);
   const [onlyWarnings, setOnlyWarnings] = useState(false);
   const [frozen, setFrozen] = useState(null);
   const box = useRef();
   const { title, chosen, id, source, words } = resolve(names);
   const taskCount = chosen.reduce((sum, service) => sum + service.tasks.length, 0) || 1;
-  const log = useLogLines(source, Math.max(5, Math.floor(KEPT / taskCount)), id);
+  const log = useLogLines(source, search, Math.max(5, Math.floor(KEPT / taskCount)), id);
   const lines = frozen ?? log.lines;
-  const { matches, problem } = useMatches(lines, query, isRegex);
-  const passes = (line) => (!onlyWarnings || line.level) && (!matches || matches.get(line));
-  const shown = lines.filter((line) => line.skipped || passes(line));
+  const shown = lines.filter((line) => line.skipped || !onlyWarnings || line.level);
 
   function follow(isOn) {
     setFrozen(isOn ? null : lines);
@@ -55,6 +53,10 @@ export function Logs({ target }) {
     setNames(next);
     follow(true);
     history.replaceState(null, "", next.length ? link("logs", next.join()) : link("logs"));
+  }
+  function find(next) {
+    setSearch(next);
+    if (next || search) follow(true);
   }
   function jump(at) {
     follow(false);
@@ -68,20 +70,18 @@ export function Logs({ target }) {
 
   return html`<div class="logs">
     <${Heading} path=${source ? [["logs", link("logs")]] : []} title=${title || "Logs"}>
-      <input type="search" aria-label="Filter" placeholder="Filter by ${isRegex ? "regular expression" : "text"}"
-        aria-invalid=${Boolean(problem)} value=${query} oninput=${(event) => setQuery(event.target.value)} />
-      <${Toggle} value=${isRegex} onChange=${setRegex}>Regex<//>
+      <${SearchFields} onChange=${find} />
       <${Toggle} value=${onlyWarnings} onChange=${setOnlyWarnings}>Warnings and errors<//>
       <${Toggle} value=${!frozen} onChange=${follow}>Follow<//>
     <//>
     <${Picker} chosen=${chosen} onChange=${choose} startsOpen=${!target} />
     ${source && log.error && html`<${Failure} error=${log.error} />`}
     <div class="remarks warn" role="status">
-      ${[problem, ...Object.values(log.silent).map(sentence)].map((text) => text && html`<p>${text}</p>`)}
+      ${Object.values(log.silent).map((text) => html`<p>${sentence(text)}</p>`)}
     </div>
     <${Density} lines=${shown} onJump=${jump} />
     <div class="lines" ref=${box} onscroll=${onScroll} tabindex="0" role="region" aria-label="Log lines">
-      ${shown.length ? html`<${Lines} lines=${shown} first=${frozen ? 0 : -DRAWN} matches=${matches} />` : null}
+      ${shown.length ? html`<${Lines} lines=${shown} first=${frozen ? 0 : -DRAWN} grep=${search?.grep} />` : null}
       ${shown.length ? null : html`<${NoLines} source=${source} log=${log} />`}
     </div>
     ${source && html`<${Summary} log=${log} shown=${shown} frozen=${frozen} words=${words} />`}
@@ -92,10 +92,12 @@ function Summary({ log, shown, frozen, words }) {
   const [count, total] = [shown, frozen ?? log.lines].map((lines) => lines.filter((line) => !line.skipped).length);
   return html`<p class="summary dim">
     <span>${count < total && `${number(count)} of `}${lineCount(total)}</span>
+    ${log.isSearching && !log.error && html`<span>searching…</span>`}
+    ${log.search && log.lines.length === KEPT && html`<span class="warn">for older lines, choose an earlier time</span>`}
     ${log.skipped > 0 && html`<span class="warn">${lineCount(log.skipped)} skipped to keep up</span>`}
     ${frozen && html`<span class="warn">paused${frozen !== log.lines && ", new lines are waiting"}</span>`}
     ${log.ended && html`<span>no more lines will follow</span>`}
-    ${!log.error && /^[\w. -]+$/.test(words) && html`<code>orch logs -f ${words}</code>`}
+    ${!log.error && /^[\w. -]+$/.test(words) && html`<code>${logsCommand(words, log.search)}</code>`}
   </p>`;
 }
 
@@ -104,6 +106,11 @@ function NoLines({ source, log }) {
   if (!source) return html`<${Empty}>Choose a stack, or any services.<//>`;
   if (log.lines.length) return html`<${Empty}>No line matches.<//>`;
   if (log.error) return null;
+  if (log.isSearching) return html`<${Loading} what="the logs" />`;
+  if (log.search?.until && log.search.until <= log.search.since) {
+    return html`<${Empty}>The time range must start before it ends.<//>`;
+  }
+  if (log.search) return html`<${Empty}>No line matches.<//>`;
   const isQuiet = log.ended || (log.started && now.value - log.started > QUIET_MS);
   return isQuiet ? html`<${Empty}>There is no output yet.<//>` : html`<${Loading} what="the logs" />`;
 }
@@ -153,31 +160,25 @@ function Density({ lines, onJump }) {
   </div>`;
 }
 
-function Lines({ lines, first, matches }) {
+function Lines({ lines, first, grep }) {
   const looks = shades();
   const stacksShown = new Set(lines.map((line) => line.service?.split("_")[0]).filter(Boolean));
   const prefix = stacksShown.size === 1 ? `${[...stacksShown][0]}_` : "";
   const source = ({ service = "", slot }) => service.replace(prefix, "") + (slot ? `.${slot}` : "");
   const widest = (text) => `${Math.min(28, Math.max(...lines.map((line) => text(line)?.length ?? 0)))}ch`;
-  return html`<ol style=${{ "--task": widest(source), "--node": widest((line) => line.node) }}>
+  const dated = shortDate(lines[0].at) !== shortDate(now.peek());
+  return html`<ol data-dated=${dated} style=${{ "--task": widest(source), "--node": widest((line) => line.node) }}>
     ${lines.slice(first).map((line) => html`<${Line} key=${line.key} line=${line} source=${source(line)}
-      look=${looks.get(line.service)} ranges=${matches?.get(line)} />`)}
+      look=${looks.get(line.service)} grep=${grep} dated=${dated} />`)}
   </ol>`;
 }
 
-const Line = memo(({ line, source, look, ranges }) => html`<li class=${line.level} data-long=${line.text.length > 500}>
-  <${At} at=${line.at} />
+const Line = memo(({ line, source, look, grep, dated }) => html`<li class=${line.level}
+  data-long=${line.text.length > 500}>
+  <${At} at=${line.at} dated=${dated} />
   <b class=${look} title=${line.task && `task ${line.task}`}>${source}</b><small>${line.node}</small>
   <span>
-    ${marked(line.text, ranges ?? [])}${line.cut && html`<em> … the rest of this line is not shown</em>`}
+    ${marked(line.text, grep)}${line.cut && html`<em> … the rest of this line is not shown</em>`}
     ${line.skipped && html`<em>${lineCount(line.skipped)} skipped</em>`}
   </span>
 </li>`);
-
-function marked(text, ranges) {
-  const parts = ranges.flatMap(([start, end], index) => [
-    text.slice(ranges[index - 1]?.[1] ?? 0, start),
-    end > start && html`<mark>${text.slice(start, end)}</mark>`,
-  ]);
-  return [...parts, text.slice(ranges.at(-1)?.[1] ?? 0)];
-}

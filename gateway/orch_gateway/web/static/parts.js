@@ -1,5 +1,5 @@
 // Small components that all views use.
-import { clock, duration, link, percent, plain, sentence } from "./format.js";
+import { clock, duration, link, percent, plain, sentence, shortDate } from "./format.js";
 import { nodeName, nodes, now, taskLook } from "./state.js";
 import { Component, html, useLayoutEffect, useRef } from "./vendor/preact.js";
 
@@ -151,4 +151,4 @@ function Time({ at, children }) {
 export const Age = ({ at }) => html`<${Time} at=${at}>${duration(now.value - at)}<//>`;
 
 /** A time of day, with the date on hover. */
-export const At = ({ at }) => html`<${Time} at=${at}>${clock(at)}<//>`;
+export const At = ({ at, dated }) => html`<${Time} at=${at}>${dated && `${shortDate(at)} `}${clock(at)}<//>`;
