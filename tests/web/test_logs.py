@@ -22,6 +22,7 @@ STACK = """\
 x-service: &service
   image: test:1
   stop_grace_period: 0s
+  logging: {options: {max-file: "3"}}
   volumes: ["data:/data"]
   deploy: {placement: {constraints: [node.role == worker]}}
 services:

@@ -70,6 +70,12 @@ class LogReader:
         """Returns the size of all files."""
         return sum(status.st_size for status in self._list().values())
 
+    def most_unread_bytes(self) -> int:
+        """Returns an upper limit of what is left to read. For a follower, it need not list the files."""
+        if self._handle is not None and self._is_current(0):
+            return os.fstat(self._handle.fileno()).st_size
+        return self.size_bytes()
+
     def start_before_end(self, distance_bytes: int) -> None:
         """Moves to the first record within a distance of the log's end."""
         self.close()

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
+from ctypes import c_char_p, c_size_t, c_void_p
 from dataclasses import replace
 from typing import Final
 
 from orch_agent.logs.log_files import Block
 from orch_agent.logs.log_records import LineJoiner, LogEntry
+from orch_kernel.calls import function
 from orch_model.log_text import LogText
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions
@@ -16,6 +18,9 @@ from orch_proto.node_pb2 import LogsOptions
 #: The runtime splits a long line up to three bytes early, so that it splits no character.
 PART_BYTES = defaults.LOG_LINE_BYTES - 3
 _HEAD_BYTES: Final = len('{"log":"')
+#: For a text of this length or more, memmem(3) is up to three times as fast as `bytes.find`.
+_MEMMEM_BYTES: Final = 6
+_memmem: Final = function("memmem", c_char_p, c_size_t, c_char_p, c_size_t, result=c_void_p, may_block=True)
 
 
 def long_records(block: Block) -> Iterator[int]:
@@ -61,6 +66,8 @@ class LineFinder(LineJoiner):
         """Yields the offsets of the records whose output, as JSON, contains the text as JSON."""
         data = self._text.fold(block.data)
         if not all(map(data.__contains__, self._alphabet)):  # Looking for one byte is many times faster.
+            return
+        if len(self._escaped) >= _MEMMEM_BYTES and not _memmem(data, block.end, self._escaped, len(self._escaped)):
             return
         newline = -1
         while (found := data.find(self._escaped, newline + 1 + _HEAD_BYTES, block.end)) >= 0:

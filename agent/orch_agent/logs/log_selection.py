@@ -99,7 +99,7 @@ class Selection:
     def _blocks(self) -> Iterator[Block]:
         """Yields the blocks that exist now. It ends even if the container writes faster than the caller reads."""
         reader = self._reader
-        end = reader.passed_bytes + reader.size_bytes()
+        end = reader.passed_bytes + reader.most_unread_bytes()
         while reader.passed_bytes <= end:
             if self._may_skip and (size_bytes := self._range.skippable_bytes(reader)):
                 reader.skip(size_bytes)

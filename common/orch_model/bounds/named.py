@@ -14,6 +14,7 @@ NAME: Final = Text(255)
 REFERENCE: Final = Text(1024)  # to an object or an image
 PATH: Final = Text(4096)  # PATH_MAX
 PRIVILEGE: Final = Text(4096 + 16)  # a kind and a path
+SEARCHED: Final = Text(1024)
 TEXT: Final = Text(64 * KIB)
 DATA: Final = Data(MIB)
 PEM: Final = Data(defaults.SMALL_REQUEST_BYTES)
