@@ -125,6 +125,13 @@ def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> N
     expect(tab.text(re.compile(r"\d,\d{3} lines skipped to keep up"))).to_be_visible()
     tab.wait_until_loaded()
 
+    run(nodes, "seq 200000; echo the end")  # Now the log has lost its oldest file.
+    expect(lines.last).to_have_text("the end")
+    tab.role("searchbox", "Search the logs").fill("99")
+    expect(lines.last).to_have_text("199999")
+    expect(tab.text("for older lines, choose an earlier time")).to_be_visible()
+    expect(tab.text(re.compile("lines of shop_talk .* have expired"))).to_be_visible()
+
 
 def test_no_line_is_lost_or_repeated_in_outages(sign_in: SignIn, nodes: Playground) -> None:
     """The numbers stay consecutive when the manager is killed, and when the node is cut off and returns."""
@@ -148,7 +155,12 @@ def test_no_line_is_lost_or_repeated_in_outages(sign_in: SignIn, nodes: Playgrou
     nodes.partition("node-2")
     expect(tab.text("Logs of node node-2 are")).to_be_visible()
     expect(copy).to_contain_text("unreachable")
+    searching, matches = open_logs(sign_in, nodes, "shop_count")
+    searching.role("searchbox", "Search the logs").fill("1")
+    expect(searching.text("No line matches.")).to_be_visible()
+    expect(searching.text("Logs of node node-2 are")).to_be_visible()
     nodes.recover()
+    expect(matches.first).to_have_text("1")
     expect(tab.text("Logs of node node-2 are")).to_be_hidden()
     expect_all_lines()
     expect(copy).to_contain_text("current")

@@ -14,7 +14,7 @@ from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.feed import encode
 from orch_proto import defaults
-from orch_proto.node_pb2 import LogLine
+from orch_proto.node_pb2 import LOG_NOTICE_UNSEARCHED, LogLine
 from orch_support.clock import now_unix_ms
 
 _MESSAGE_BYTES: Final = 64_000
@@ -30,10 +30,16 @@ class _Backlog:
         self.rows: list[Json] = []
         #: The manager's remarks about nodes whose lines do not arrive, by node ID.
         self.silent: dict[str, str] = {}
+        #: Other remarks about missing lines, by service or node. The page does not retry for those.
+        self.gaps: dict[str, str] = {}
         #: The tasks and streams whose current line was cut.
         self._cut: set[tuple[str, str]] = set()
         #: Set when lines arrive, and when `fill` has ended.
         self.changed = asyncio.Event()
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.rows or self.silent or self.gaps)
 
     async def fill(self, batches: AsyncGenerator[list[LogLine]]) -> None:
         async with aclosing(batches):
@@ -50,16 +56,20 @@ class _Backlog:
     def take(self) -> str:
         sizes = list(accumulate(_ROW_BYTES + len(row.get("text", "")) for row in self.rows))
         count = bisect(sizes, _MESSAGE_BYTES)
-        message = encode({"lines": self.rows[:count], "silent": self.silent})
+        message = encode({"lines": self.rows[:count], "silent": self.silent, "gaps": self.gaps})
         self.rows = self.rows[count:]
         self.silent = {}
+        self.gaps = {}
         return message
 
     def _add(self, line: LogLine) -> None:
         data = line.line
         source = (line.task_id, line.stream)
         if not line.task_id:
-            self.silent[line.node_id] = data.decode(errors="replace")
+            if line.node_id and line.notice != LOG_NOTICE_UNSEARCHED:
+                self.silent[line.node_id] = data.decode(errors="replace")
+            else:
+                self.gaps[f"{line.service_name}@{line.node_hostname}"] = data.decode(errors="replace")
             return
         is_rest = source in self._cut
         is_long = len(data) > defaults.PAGE_LOG_LINE_BYTES
@@ -96,8 +106,8 @@ async def _logs(call: Call) -> AsyncGenerator[Json | str]:
     filling = asyncio.create_task(backlog.fill(batches))
     filling.add_done_callback(lambda _: backlog.changed.set())
     try:
-        while not filling.done() or backlog.rows or backlog.silent:
-            if not backlog.rows and not backlog.silent:
+        while not filling.done() or not backlog.is_empty:
+            if backlog.is_empty:
                 backlog.changed.clear()
                 await backlog.changed.wait()
                 continue

@@ -29,6 +29,7 @@ class LineBuffer {
   lines = [];
   skipped = 0;
   silent = {};
+  gaps = {};
   /** The gateway's time at the first call. */
   started = 0;
   /** How often the call that has resumed will repeat each line. */
@@ -44,9 +45,8 @@ class LineBuffer {
   /** Returns the arguments of a call. Later calls read again all that fits into the buffer, so no gap can remain. */
   begin(tail) {
     // After an outage the search is repeated, because it may have missed a node.
-    if (this.search && !this.followsNext) this.isSearching = true;
-    this.followsNext = false;
-    Object.assign(this, { silent: {}, repeats: new Map(), ended: false });
+    if (!this.followsNext) Object.assign(this, { silent: {}, gaps: {}, isSearching: Boolean(this.search) });
+    Object.assign(this, { repeats: new Map(), ended: false, followsNext: false });
     for (const id of this.lines.map(identity)) this.repeats.set(id, (this.repeats.get(id) ?? 0) + 1);
     if (this.isSearching) return { ...this.search, tail: KEPT, once: true };
     if (this.search) {
@@ -56,9 +56,9 @@ class LineBuffer {
     return { tail: KEPT, since: Math.floor(Math.max(this.started, this.lines.at(-KEPT)?.at ?? 0)) };
   }
 
-  receive({ now, lines = [], silent, ended }) {
+  receive({ now, lines = [], silent, gaps, ended }) {
     this.started ||= now;
-    Object.assign(this, { silent: { ...this.silent, ...silent }, ended });
+    Object.assign(this, { silent: { ...this.silent, ...silent }, gaps: { ...this.gaps, ...gaps }, ended });
     if (ended && this.isSearching) {
       this.followsNext = !this.search.until || this.search.until > this.started;
       Object.assign(this, { isSearching: false, ended: false });
@@ -78,7 +78,8 @@ class LineBuffer {
 /**
  * Follows the logs of `source`, which is `{stack}`, `{targets}` or null. It starts with `tail` lines of each task, and
  * resumes when `ids` changes. With `search`, which is `{grep, since, until}`, it has the newest matches instead.
- * @returns `{lines, skipped, silent, isSearching, ended, error}`. `silent` has a remark for each ID of a silent node.
+ * @returns `{lines, skipped, silent, gaps, isSearching, ended, error}`. `silent` has a remark for each ID of a silent
+ * node, and `gaps` has those about other missing lines.
  */
 export function useLogLines(source, search, tail, ids) {
   const buffer = useMemo(() => new LineBuffer(search), [JSON.stringify([source, search])]);

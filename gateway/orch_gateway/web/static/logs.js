@@ -10,9 +10,11 @@ const BARS = 60;
 /** While following, only the last lines are drawn, because a flood replaces them all each time. */
 const DRAWN = 150;
 const SHADES = 8;
+const REMARKS = 3;
 /** Nodes do not say that they have no lines, so only time tells. */
 const QUIET_MS = 2500;
 
+const remark = (text) => html`<p>${sentence(text)}</p>`;
 const lineCount = (count) => `${number(count)} ${count === 1 ? "line" : "lines"}`;
 
 /** What names stand for: a title, the services, and the arguments of the call and of `orch logs`. */
@@ -43,6 +45,7 @@ export function Logs({ target }) {
   const taskCount = chosen.reduce((sum, service) => sum + service.tasks.length, 0) || 1;
   const log = useLogLines(source, search, Math.max(5, Math.floor(KEPT / taskCount)), id);
   const lines = frozen ?? log.lines;
+  const remarks = [...Object.values(log.silent), ...Object.values(log.gaps)];
   const shown = lines.filter((line) => line.skipped || !onlyWarnings || line.level);
 
   function follow(isOn) {
@@ -77,7 +80,10 @@ export function Logs({ target }) {
     <${Picker} chosen=${chosen} onChange=${choose} startsOpen=${!target} />
     ${source && log.error && html`<${Failure} error=${log.error} />`}
     <div class="remarks warn" role="status">
-      ${Object.values(log.silent).map((text) => html`<p>${sentence(text)}</p>`)}
+      ${remarks.slice(0, REMARKS).map(remark)}
+      ${remarks.length > REMARKS && html`<details>
+        <summary>${remarks.length - REMARKS} more</summary>${remarks.slice(REMARKS).map(remark)}
+      </details>`}
     </div>
     <${Density} lines=${shown} onJump=${jump} />
     <div class="lines" ref=${box} onscroll=${onScroll} tabindex="0" role="region" aria-label="Log lines">
