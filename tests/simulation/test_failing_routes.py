@@ -178,3 +178,22 @@ def test_errors_through_one_node_name_it() -> None:
         assert problems(cluster)[KEY].cause.startswith("connections")
 
     simulate(scenario)
+
+
+def test_a_new_task_in_the_stack_may_be_the_repair() -> None:
+    """The verdict stays if the errors go on. Otherwise a quiet site need not wait for visitors."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.apply(shop(ROUTE))
+        visit(cluster, 10, 10)
+        await asyncio.sleep(40)
+        await cluster.scale("shop_web", 4)
+        await asyncio.sleep(30)
+        visit(cluster, 0)
+        await asyncio.sleep(60)
+        assert KEY in problems(cluster)
+        await cluster.scale("shop_web", 5)
+        await asyncio.sleep(10)
+        assert not problems(cluster)
+
+    simulate(scenario)

@@ -47,7 +47,7 @@ class HangDetector:
             silence.requests += sample.increase.get("stot", 0)
             silence.is_abandoned |= "cli_abrt" in sample.increase
             limit_ms = defaults.ROUTE_HANG_MS if silence.is_abandoned else defaults.ROUTE_PATIENT_HANG_MS
-            is_asked = sample.in_flight or sample.increase  # a burst that was cancelled long ago shows nothing
+            is_asked = bool(sample.increase)  # time alone must not turn a few long uploads into errors
             if is_asked and silence.requests >= _FEWEST_REQUESTS and now_s - silence.since_s >= limit_ms / 1000:
                 found[sample.route, sample.server.spec_version] += silence.requests - silence.counted
                 silence.counted = silence.requests

@@ -16,6 +16,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_model.ingress.entrances import served_routes
 from orch_model.services.modes import desired_tasks
+from orch_model.services.pods import partner_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Route
@@ -106,7 +107,7 @@ class RouteJudge:
     def _note_repairs(self, reader: StoreReader) -> None:
         """Any new task in the stack may be the repair, such as that of its database. Waking up repairs nothing."""
         started = (reader.get(Service, service_id) for service_id in self._started)
-        owners = {each.stack_id or each.id for each in started if each and not each.spec.idle_after_ms}
+        owners = {each.stack_id or each.id for each in started if each and not _may_have_woken(each)}
         if not owners:
             return
         for service_id, incidents in self._incidents.items():
@@ -139,6 +140,11 @@ class RouteJudge:
 
 def _is_serving(item: StoreObject | None) -> bool:
     return isinstance(item, Task) and task_states.is_serving(item)
+
+
+def _may_have_woken(service: Service) -> bool:
+    """A member of a pod wakes with its partner."""
+    return bool(service.spec.idle_after_ms or partner_of(service.spec.task))
 
 
 def _routes(service: Service) -> dict[HostAndPath, Route]:
