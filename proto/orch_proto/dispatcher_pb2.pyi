@@ -424,7 +424,9 @@ class RouteCounts(_message.Message):
     successes: _builtins.int
     """For a version: the responses that began with a status below 500. Nodes of 0.1.0 send none of these three."""
     connection_errors: _builtins.int
-    """For a version: those of the errors that are not a status from a task."""
+    """For a version: those of the errors that are not a status from a task.
+    For the route: the clients that left before a task was connected. They are not among the errors.
+    """
     unanswered: _builtins.int
     """For a version: the requests to tasks that hang. They are not among the errors."""
     def __init__(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -33,12 +33,13 @@ class HangDetector:
     def __init__(self) -> None:
         self._silences: dict[tuple[RouteKey, ServerKey], _Silence] = {}
 
-    def unanswered(self, samples: Iterable[Sample], now_s: float) -> Counter[tuple[RouteKey, int]]:
+    def unanswered(self, samples: Sequence[Sample], now_s: float) -> Counter[tuple[RouteKey, int]]:
         """Takes a sample of every server, and returns the newly unanswered requests by route and version."""
         found: Counter[tuple[RouteKey, int]] = Counter()
         before, self._silences = self._silences, {}
+        unconnected = {each.route for each in samples if _fails_to_connect(each)}
         for sample in samples:
-            if sample.server is None or not _REACTIONS.isdisjoint(sample.increase):
+            if sample.server is None or sample.route in unconnected or not _REACTIONS.isdisjoint(sample.increase):
                 continue
             key = (sample.route, sample.server)
             if key not in before and "stot" not in sample.increase:
@@ -52,3 +53,8 @@ class HangDetector:
                 found[sample.route, sample.server.spec_version] += silence.requests - silence.counted
                 silence.counted = silence.requests
         return found
+
+
+def _fails_to_connect(sample: Sample) -> bool:
+    """A client that leaves counts as 4xx for the route if a task has its request. Before that, it has no status."""
+    return sample.server is None and "hrsp_other" in sample.increase and "hrsp_4xx" not in sample.increase

@@ -45,7 +45,7 @@ class _Series:
     #: How many of the requests and errors the leader has been told about.
     reported_requests: int = 0
     reported_errors: int = 0
-    #: How a version's requests have ended since the last report, by the field of `RouteCounts`.
+    #: How the requests have ended since the last report, by the field of `RouteCounts`.
     results: Counter[str] = field(default_factory=Counter)
     #: What `take_counts` has returned so far.
     taken: Counter[str] = field(default_factory=Counter)
@@ -98,11 +98,10 @@ class TrafficCounter:
                 counts = RouteCounts(**route._asdict(), spec_version=version, in_flight=series.in_flight)
                 counts.requests = min(requests, MAX_UINT32)
                 counts.errors = min(errors, MAX_UINT32)
-                if version:
-                    counts.successes = min(series.results["successes"], MAX_UINT32)
-                    counts.connection_errors = min(series.results["connection_errors"], MAX_UINT32)
-                    counts.unanswered = min(series.results["unanswered"], MAX_UINT32)
-                    series.results.clear()
+                counts.successes = min(series.results["successes"], MAX_UINT32)
+                counts.connection_errors = min(series.results["connection_errors"], MAX_UINT32)
+                counts.unanswered = min(series.results["unanswered"], MAX_UINT32)
+                series.results.clear()
                 report.counts.append(counts)
                 series.reported_requests = series.requests
                 series.reported_errors = series.errors
@@ -178,18 +177,23 @@ class TrafficCounter:
         if not sample.increase:
             return
         sums = series.sums
-        sums.update(sample.increase)
+        increase = Counter(sample.increase)
+        sums.update(increase)
         if sample.server is None:
             series.requests = sum(sums[f"hrsp_{code}"] for code in _CODES)
             series.errors = sums["hrsp_5xx"]
+            # A request has no status if its client leaves while the proxy still tries to connect.
+            series.results["connection_errors"] += increase["hrsp_other"]
         else:
             # A server's statuses lack those that HAProxy makes up for it: 503 (econ), and 502 or 504 (eresp).
             # Its attempts (stot) include those that were repeated (wretr) or went to another server (wredis).
             series.requests = max(series.requests, sums["stot"] - sums["wretr"] - sums["wredis"])
             series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"])
-            increase = Counter(sample.increase)
             series.results["successes"] += sum(increase[f"hrsp_{code}"] for code in _CODES if code != "5xx")
             series.results["connection_errors"] += increase["econ"] + increase["eresp"]
+            # A task's own status above 599 is in the same counter of the route.
+            if whole := self._series.get((sample.route, 0)):
+                whole.results -= Counter(connection_errors=increase["hrsp_other"])
 
 
 def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterator[Metric]:

@@ -82,8 +82,8 @@ class ResultTable:
         is_truncated = len(counts) >= defaults.TRAFFIC_REPORT_ITEMS
         with self._lock:
             for (service_id, route), rows in by_route.items():
-                has_trouble = any(each.errors or each.unanswered for each in rows) or _is_holding(rows)
-                if has_trouble or service_id in self.watched or service_id in self._by_service:
+                has_trouble = any(each.errors or each.connection_errors or each.unanswered for each in rows)
+                if has_trouble or _is_holding(rows) or service_id in self.watched or service_id in self._by_service:
                     total = self._by_service.setdefault(service_id, {}).setdefault(route, Results())
                     _add(total, _results(node_id, rows, is_truncated=is_truncated))
 
@@ -103,7 +103,7 @@ def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -
     causes = results.errors_by_cause
     of_tasks = [each for each in rows if each.spec_version]
     if is_truncated and not of_tasks:  # only the row of the whole route had room
-        of_tasks = list(rows)
+        of_tasks = [RouteCounts(requests=each.requests, errors=each.errors) for each in rows]
     for each in of_tasks:
         successes = each.successes if each.HasField("successes") else max(0, each.requests - each.errors)
         results.successes_by_node[node_id] += successes
@@ -112,8 +112,9 @@ def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -
         causes[FailingRoute.CAUSE_NO_ANSWER] += each.unanswered
         if each.spec_version and (each.errors or each.unanswered):
             results.failing_versions.add(each.spec_version)
-    # If a client leaves while the proxy still tries to connect, only the route counts an error.
-    others = sum(each.errors for each in rows if not each.spec_version) - sum(each.errors for each in of_tasks)
+    of_route = [each for each in rows if not each.spec_version]
+    causes[FailingRoute.CAUSE_CONNECTION] += sum(each.connection_errors for each in of_route)
+    others = sum(each.errors for each in of_route) - sum(each.errors for each in of_tasks)
     causes[FailingRoute.CAUSE_CONNECTION if of_tasks else FailingRoute.CAUSE_NO_TASK] += max(0, others)
     results.errors_by_node[node_id] = results.errors
     return results

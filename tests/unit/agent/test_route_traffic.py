@@ -131,6 +131,29 @@ async def test_reports_tell_a_hang_from_slow_answers(rig: Rig) -> None:
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.promise
+@with_rig()
+async def test_a_wrong_port_is_no_hang(rig: Rig) -> None:
+    """That holds even if the clients leave before the proxy has tried again."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP, tasks=["t1"])
+    rig._servers["t1"].close()
+    clients = [await rig.connect("shop.test") for _ in range(3)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "ROUTE_HANG_MS", 0)
+        for client in clients:
+            client.writer.write(b"GET / HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+        while (await scrape(traffic)).get("version_requests_total shop.test / 1", 0) < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        for client in clients:
+            client.writer.close()
+        await requests_finish(traffic)
+        report = await traffic.report()
+    assert report is not None
+    whole, version = report.counts
+    assert (whole.errors + whole.connection_errors, version.unanswered, version.successes) == (3, 0, 0)
+
+
 @with_rig()
 async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
     """A held request asks for its service at once. Both are in every report until they end."""
