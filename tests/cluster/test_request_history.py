@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import subprocess
 
 import pytest
@@ -55,6 +57,9 @@ def test_the_history_has_the_requests_of_all_nodes(trio: Playground) -> None:
             subprocess.run([*curl, "--connect-to", f"::{node.address}:", *urls], capture_output=True, check=True)
         wait_for(lambda: trio.services()["counted_nap"].idle_since_unix_ms, "the service to be idle", 90)
         wait_for(lambda: counted(trio, "nap") == counted(trio, "pod") == (6, 6), "all requests")
+        pid = trio.process("orchd", 2).pid
+        os.kill(pid, signal.SIGTERM)
+        wait_for(lambda: all(each.pid != pid for each in trio.processes(2)), "orchd to stop")
         trio.restart_daemon(2)
         trio.power_off(3)
         try:

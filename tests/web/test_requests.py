@@ -49,9 +49,11 @@ configs:
 
 
 @pytest.fixture(autouse=True)
-def team(clean: Playground) -> Iterator[None]:
+def team_and_image(clean: Playground) -> Iterator[None]:
+    clean.orch("image", "tag", "test:1", "test:bug")
     with clean.team("cafe", domains=["cafe.localhost", "www.cafe.localhost"]):
         yield
+    clean.orch("image", "rm", "--force", "test:bug")
 
 
 @contextmanager
@@ -85,12 +87,11 @@ def charted(tab: Tab) -> tuple[int, int, bool]:
     tab.next_frame()
     chart = json.loads(next(frame for frame in reversed(tab.received) if '"median"' in frame))["data"]
     requests, errors = (round(sum(chart[name]) * chart["step"] / 1000) for name in ("requests", "errors"))
-    return requests, errors, max(filter(None, chart["slow"])) > 100
+    return requests, errors, max(filter(None, chart["slow"]), default=0) > 100
 
 
 def test_a_failing_canary_shows_on_the_board_and_in_the_chart(sign_in: SignIn, clean: Playground) -> None:
     """The chart has exactly the clients' requests, and marks only the releases of its own service."""
-    clean.orch("image", "tag", "test:1", "test:bug")
     clean.deploy("cafe", STACK % ("test:1", 0.02, "200 OK"))
     with visitors() as statuses:
         add_user(clean, "barista", "--team", "cafe")

@@ -28,7 +28,7 @@ class RequestHistory:
         for service_id, counts in services.items():
             if not any(counts):
                 continue
-            self._tiers[service_id] = self._tiers.pop(service_id, None) or new_tiers(_COLUMNS)
+            self._tiers[service_id] = self._tiers.pop(service_id, []) or new_tiers(_COLUMNS)
             for tier in self._tiers[service_id]:
                 tier.advance(at_unix_ms)
                 for column, count in zip(tier.columns, counts, strict=True):

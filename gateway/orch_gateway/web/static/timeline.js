@@ -183,7 +183,8 @@ function Plot({ plot, axis, y, index }) {
     const time = (count) => Math.max(started, Math.min(ended, since + (first + count + 0.5) * step));
     const point = (value, count) => `${x(time(count)).toFixed(1)} ${height(value)}`;
     if (isArea) return `M${point(0, 0)}L${values.map(point).join(" ")} ${point(0, values.length - 1)}z`;
-    const draw = (at, isFirst) => (isFirst ? `M${at}h.1` : `L${at}`);
+    // A line starts with a dash, so that a lone value shows.
+    const draw = (at, isFirst) => (isFirst ? `M${at}m-3 0h3` : `L${at}`);
     return values.map((value, n) => (value === null ? "" : draw(point(value, n), values[n - 1] == null))).join("");
   }
   const paths = useMemo(() => plot.lines.map(path), [plot, axis, y]);
