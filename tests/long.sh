@@ -8,14 +8,14 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source tests/groups.sh
 
-usual_parts=(unit simulation fuzz node gateway web journeys cluster releases routes volumes load etcd versions faults)
+usual_parts=(unit simulation fuzz node gateway web journeys cluster releases routes volumes outages load etcd versions faults)
 all_parts=("${usual_parts[@]}" soak guest)
 
 on_two_cores=(--numprocesses 2 --dist worksteal)
 routes=(tests/cluster/test_route*.py)
 volumes=(tests/cluster/test_volume*.py)
 load=(tests/cluster/test_{load,network_soak}.py)
-in_other_parts=("${routes[@]}" "${volumes[@]}" "${load[@]}" tests/cluster/test_{careful_releases,soak}.py)
+in_other_parts=("${routes[@]}" "${volumes[@]}" "${load[@]}" tests/cluster/test_{careful_releases,outages,soak}.py)
 # The engine matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
 engine_dependent=(
   tests/cluster/test_{address_change,client_failover,consensus,disaster_recovery,kills,node_failure,power_loss}.py
@@ -42,6 +42,7 @@ run_part() {
     volumes)
       fetch_image_packages debian
       root_group volumes "${volumes[@]}" --tier long --dist worksteal ;;
+    outages) root_group outages tests/cluster/test_outages.py --tier long --dist worksteal ;;
     load) alone load "${load[@]}" --tier long ;;
     etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" ;;
     versions)

@@ -15,8 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 from cluster.playground_driver import Playground, task_processes
 from cluster.route_lab import Lab
+from cluster.shortages import HOLDS_MEMORY, nearly_full, short_of_memory
 from cluster.web_clients import Site
 from orch_network.limits import DNS_ADDRESS
 
@@ -114,22 +117,19 @@ def _not_listening(shop: Shop) -> Iterator[None]:
     shop.cluster.orch("service", "update", "--force", "shop_web")
 
 
-def _own_disk(shop: Shop) -> os.statvfs_result:
-    assert shop.data.stat().st_dev != shop.cluster.node.state_dir.stat().st_dev, "the node has no disk of its own"
-    return os.statvfs(shop.data)
-
-
 @contextmanager
-def _disk_fills(shop: Shop) -> Iterator[None]:
-    disk = _own_disk(shop)
-    with _marker(shop, "filler"), (shop.data / "filler").open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, (disk.f_bavail - disk.f_blocks * 3 // 100) * disk.f_frsize)
+def _memory_runs_out(shop: Shop) -> Iterator[None]:
+    placement = "deploy: {placement: {constraints: [node.hostname == node-2]}}"
+    shop.cluster.deploy("reports", f"services: {{cache: {{{HOLDS_MEMORY}, {placement}}}}}")
+    with short_of_memory(shop.cluster.node_layout(2)):
         yield
 
 
 @contextmanager
 def _inodes_run_out(shop: Shop) -> Iterator[None]:
-    disk = _own_disk(shop)
+    if not shop.cluster.node_layout(2).disk_image.exists():
+        pytest.skip("the node has no disk of its own")
+    disk = os.statvfs(shop.data)
     sessions = shop.data / "sessions"
     sessions.mkdir()
     for number in range(disk.f_favail - disk.f_files * 3 // 100):
@@ -228,8 +228,9 @@ OUTAGES = {
     "not-listening": Outage(_not_listening, r"shop_web .*port 80"),
     "crashes": Outage(lambda shop: _marker(shop, "crash"), r"shop_web .*exit code 3"),
     "unhealthy": Outage(lambda shop: _marker(shop, "sick"), r"shop_web .*health"),
-    "disk": Outage(_disk_fills, r"node-2 .*disk.*shop_data"),
+    "disk": Outage(lambda shop: nearly_full(shop.cluster.node_layout(2), shop.data), r"node-2 .*disk.*shop_data"),
     "inodes": Outage(_inodes_run_out, r"node-2 .*inodes.*shop_data"),
+    "memory": Outage(_memory_runs_out, r"node-2 .*memory.*reports_cache"),
     "power-cut": Outage(_power_cut, r"node-2 has been down"),
     "certificate": Outage(_certificate_expires, r"deployer .*certificate"),
     "backup-target": Outage(_backup_target_vanishes, r"backup.*target"),

@@ -24,11 +24,17 @@ NAMED_WITHIN_S = 90
 #: Long enough for any further problem to be announced.
 SILENCE_S = defaults.NOTIFY_ANNOUNCE_MS / 1000 + 5
 HEALTHY_S = 1800
+#: For the nodes' disks, which would otherwise take millions of files to fill.
+FEW_INODES = (
+    "[fs_types]\next4 = {\nfeatures = has_journal,extent,flex_bg,metadata_csum,ext_attr\ninode_ratio = 1048576\n}\n"
+)
 
 
 @pytest.fixture
-def own_lab(tmp_path: Path, busybox: str) -> Iterator[Lab]:
+def own_lab(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
     """A new manager and worker, because a problem that keeps coming back is announced differently."""
+    (tmp_path / "mke2fs.conf").write_text(FEW_INODES)
+    monkeypatch.setenv("MKE2FS_CONFIG", str(tmp_path / "mke2fs.conf"))
     playground = Playground(f"outage-{os.getpid()}", unique_subnet(5), tmp_path, workers=1)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
