@@ -22,8 +22,8 @@ def blocks(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 
 
-def run(program: str, playground: Playground, directory: Path) -> subprocess.CompletedProcess[str]:
-    (directory / "shop.yml").write_text(blocks("yaml")[0].replace("image: busybox", "image: test:1"))
+def run(program: str, playground: Playground, directory: Path, stack: str = "shop") -> subprocess.CompletedProcess[str]:
+    (directory / f"{stack}.yml").write_text(blocks("yaml")[0].replace("image: busybox", "image: test:1"))
     return subprocess.run(
         [sys.executable, "-W", "error", "-c", program],
         cwd=directory,
@@ -38,8 +38,8 @@ def run(program: str, playground: Playground, directory: Path) -> subprocess.Com
 def test_the_example_prints_what_the_page_says(clean: Playground, tmp_path: Path) -> None:
     """It deploys, waits, reads logs, runs a command, scales and removes, without a warning or a leaked task."""
     # Other tests have left the logs of a stack with the example's name.
-    program, expected = (re.sub(r"shop(?!\.yml)", "kiosk", blocks(language)[0]) for language in ("python", "text"))
-    result = run(program, clean, tmp_path)
+    program, expected = (blocks(language)[0].replace("shop", "kiosk") for language in ("python", "text"))
+    result = run(program, clean, tmp_path, "kiosk")
     assert (result.returncode, result.stdout, result.stderr) == (0, expected, "")
     assert "kiosk" not in clean.orch("stack", "ls").stdout
 

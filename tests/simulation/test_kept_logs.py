@@ -17,6 +17,7 @@ from typing import Any, cast
 import pytest
 
 from orch_agent.assignments import AssignedObjects
+from orch_agent.logs.log_lookup import find_logs
 from orch_agent.logs.log_retention import Retention
 from orch_agent.logs.log_store import LogStore
 from orch_agent.session.log_streams import LogStreams
@@ -214,6 +215,7 @@ async def test_expiry_is_reported_only_to_those_who_miss_lines(world: World) -> 
     assert not world.logs.path(task.id).parent.exists()
     world.logs = world.open_store()
     assert await world.read(stack="shop") == [calls.LOG_NOTICE_EXPIRED]
+    assert find_logs(world.logs, calls.LogsCall(), "node0", {task.id: task}, ()).summary.expired
 
 
 @in_world

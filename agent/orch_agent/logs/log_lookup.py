@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ from orch_agent.logs.log_origin import LogOrigin, Selectors
 from orch_agent.logs.log_store import KeptLog, LogStore
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsCall, LogSummary
+from orch_proto.objects_pb2 import Task
 
 #: The time of a file is coarser than that of its lines.
 _FILE_TIME_MS: Final = 2000
@@ -35,7 +37,7 @@ class FoundLogs(NamedTuple):
 
 
 def find_logs(
-    store: LogStore, call: LogsCall, node_id: str, task_ids: Mapping[str, str], left_out: Collection[str]
+    store: LogStore, call: LogsCall, node_id: str, tasks: Mapping[str, Task], left_out: Collection[str]
 ) -> FoundLogs:
     """Returns the logs for a call. Blocks.
 
@@ -43,27 +45,32 @@ def find_logs(
         store: the node's logs.
         call: has the selectors and the time range.
         node_id: the slot of global tasks.
-        task_ids: the call's tasks, by the key of their log.
+        tasks: the call's tasks, by the key of their log.
         left_out: the tasks that selectors must not add.
     """
     selectors = Selectors(call.selectors, node_id)
-    found, marks = store.find(lambda key, origin: key in task_ids or bool(selectors.matching(origin)))
-    logs = dict.fromkeys(task_ids, KeptLog(LogOrigin())) | found  # A task that is starting has no log yet.
-    slots = {(logs[key].origin.service_name, logs[key].origin.slot) for key in task_ids}
+    found, marks = store.find(lambda key, origin: key in tasks or bool(selectors.matching(origin)))
+    logs = dict.fromkeys(tasks, KeptLog(LogOrigin())) | found  # A task that is starting has no log yet.
+    slots = {(logs[key].origin.service_name, logs[key].origin.slot) for key in tasks}
     since_ms = call.options.since_unix_ms
     groups: dict[object, list[FoundLog]] = {}
     for key, kept in sorted(logs.items(), key=lambda item: _last_write_ms(item[1]), reverse=True):
         is_too_old = not kept.files or _last_write_ms(kept) + _FILE_TIME_MS < since_ms
-        if key not in task_ids and (is_too_old or key in left_out):
+        if key not in tasks and (is_too_old or key in left_out):
             continue
         slot = (kept.origin.service_name, kept.origin.slot)
         group: object = slot if slot in slots else (kept.origin.service_name, None)
         if not selectors.matching(kept.origin):
             group = key  # It was asked for on its own.
-        selected = FoundLog(task_ids.get(key, key), store.path(key), kept.origin, kept.is_open)
+        selected = FoundLog(tasks[key].id if key in tasks else key, store.path(key), kept.origin, kept.is_open)
         groups.setdefault(group, []).append(selected)
     expiries = [(kept.origin, kept.expired_unix_ms) for kept in found.values()]
-    expiries += [(origin, at_ms) for origin, at_ms in marks.items() if selectors.matching(origin)]
+    # A task can outlive its log, for example that of a monthly job.
+    without_log = (task for key, task in tasks.items() if key not in found)
+    created_ms = {(task.service_id, task.slot): task.meta.created_at_unix_ms for task in without_log}
+    for origin, at_ms in marks.items():
+        if selectors.matching(origin) or at_ms >= created_ms.get((origin.service_id, origin.slot), math.inf):
+            expiries.append((origin, at_ms))
     return FoundLogs(list(groups.values()), _summary(selectors, expiries))
 
 

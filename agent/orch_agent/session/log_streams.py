@@ -21,6 +21,7 @@ from orch_model.access.paths import is_task_id
 from orch_model.templates.placeholders import NodeFacts, container_key
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
+from orch_proto.objects_pb2 import Task
 from orch_rpc.batching import log_batches
 from orch_support.cancellation import TaskGroup
 from orch_support.waiting import wait_for_event
@@ -62,10 +63,10 @@ class LogStreams:
             await asyncio.gather(listening, forwarding, return_exceptions=True)
 
     async def _forward_logs(self, call: calls.LogsCall, client: ClientStream, caller: str) -> None:
-        task_ids = {self._key(task_id): task_id for task_id in call.task_ids}
+        tasks = {container_key(task): task for task in map(self._task, call.task_ids)}
         # While following, the manager asks for each new task in a call of its own.
         left_out = set(self._controllers) if call.options.follow else set()
-        found = await run_for_client(caller, partial(find_logs, self._store, call, self._node().id, task_ids, left_out))
+        found = await run_for_client(caller, partial(find_logs, self._store, call, self._node().id, tasks, left_out))
         answer = _Answer(self._node(), call.options, client, caller)
         followed = {}
         for task_id in call.task_ids:
@@ -85,10 +86,10 @@ class LogStreams:
                 if log.task_id in followed:
                     group.create_task(answer.send(answer.lines(log, count, followed[log.task_id])))
 
-    def _key(self, task_id: str) -> str:
-        controller = self._controllers.get(task_id)
-        task = controller.task if controller is not None else self._assigned().tasks.get(task_id)
-        return container_key(task) if task is not None else task_id
+    def _task(self, task_id: str) -> Task:
+        if controller := self._controllers.get(task_id):
+            return controller.task
+        return self._assigned().tasks.get(task_id) or Task(id=task_id)
 
 
 @dataclass(frozen=True, slots=True)
