@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import Sequence
 from typing import Final
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection
+from orch_model.status.problem import Severity
 from orch_proto.control_pb2 import AddDestinationRequest, DestinationRequest, ListDestinationsRequest
 from orch_proto.defaults import NOTIFY_SEND_TIMEOUT_MS
 from orch_proto.objects_pb2 import Destination
@@ -20,19 +22,35 @@ class Notifications:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def add(self, url: str, *, name: str = "", heartbeat: bool = False) -> Destination:
+    async def add(
+        self,
+        url: str,
+        *,
+        name: str = "",
+        heartbeat: bool = False,
+        stacks: Sequence[str] = (),
+        severity: Severity = Severity.WARNING,
+    ) -> Destination:
         """Adds a destination, or returns the one that has this URL. No call returns the URL.
 
         Args:
             url: a webhook's http or https URL, or one of Apprise, such as ``ntfys://HOST/TOPIC``.
             name: by default the kind of destination, such as ``webhook`` or ``webhook-2``.
             heartbeat: request the URL every minute while the cluster has a working leader, and send no messages.
+            stacks: send only the problems of these stacks, which need not exist yet.
+            severity: send only the problems that are at least this bad.
 
         Raises:
-            InvalidArgument: the URL or the name is not valid.
-            AlreadyExists: the name is taken, or the URL has another name.
+            InvalidArgument: the URL, the name or a limit is not valid.
+            AlreadyExists: the name is taken, or the URL has another name or other limits.
         """
-        request = AddDestinationRequest(url=url, name=name, heartbeat=heartbeat)
+        request = AddDestinationRequest(
+            url=url,
+            name=name,
+            heartbeat=heartbeat,
+            stacks=[stacks] if isinstance(stacks, str) else stacks,
+            only_critical=Severity(severity) is Severity.CRITICAL,
+        )
         with rpc_errors("add the destination"):
             return (await self._connection.control.AddDestination(request, timeout=_SENDING_TIMEOUT_S)).destinations[0]
 

@@ -1001,20 +1001,29 @@ class AddDestinationRequest(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
+    STACKS_FIELD_NUMBER: _builtins.int
+    ONLY_CRITICAL_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     name: _builtins.str
     """By default, the kind of destination: "slack", "webhook", "webhook-2"."""
     heartbeat: _builtins.bool
+    only_critical: _builtins.bool
+    @_builtins.property
+    def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See Destination. The stacks need not exist yet."""
+
     def __init__(
         self,
         *,
         url: _builtins.str = ...,
         name: _builtins.str = ...,
         heartbeat: _builtins.bool = ...,
+        stacks: _abc.Iterable[_builtins.str] | None = ...,
+        only_critical: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "name", b"name", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "name", b"name", "only_critical", b"only_critical", "stacks", b"stacks", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3028,6 +3037,7 @@ class ClusterInfoResponse(_message.Message):
     UPGRADE_FINDINGS_FIELD_NUMBER: _builtins.int
     TROUBLED_BACKUPS_FIELD_NUMBER: _builtins.int
     UNCOPIED_IMAGES_FIELD_NUMBER: _builtins.int
+    EXPIRING_USERS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -3090,6 +3100,10 @@ class ClusterInfoResponse(_message.Message):
     def uncopied_images(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncopiedImage]:
         """The first few. Members of teams get none."""
 
+    @_builtins.property
+    def expiring_users(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.User]:
+        """The first few whose last certificate is about to expire, or has just expired. Only administrators see others."""
+
     def __init__(
         self,
         *,
@@ -3119,10 +3133,11 @@ class ClusterInfoResponse(_message.Message):
         upgrade_findings: _abc.Iterable[Global___UpgradeFinding] | None = ...,
         troubled_backups: _abc.Iterable[_backups_pb2.BackupRecord] | None = ...,
         uncopied_images: _abc.Iterable[Global___UncopiedImage] | None = ...,
+        expiring_users: _abc.Iterable[_objects_pb2.User] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore", "engine", b"engine", "expiring_users", b"expiring_users", "faulted_networks", b"faulted_networks", "leader_node_id", b"leader_node_id", "left_behind_volumes", b"left_behind_volumes", "managers_needed", b"managers_needed", "members", b"members", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "uncopied_images", b"uncopied_images", "upgrade_findings", b"upgrade_findings", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -470,20 +470,24 @@ class UserCertificate(_message.Message):
     SERIAL_FIELD_NUMBER: _builtins.int
     ISSUER_KEY_ID_FIELD_NUMBER: _builtins.int
     NOT_AFTER_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LIFETIME_MS_FIELD_NUMBER: _builtins.int
     serial: _builtins.str
     """In hexadecimal."""
     issuer_key_id: _builtins.str
     not_after_unix_ms: _builtins.int
+    lifetime_ms: _builtins.int
+    """As requested. 0 if it is from 0.1.0."""
     def __init__(
         self,
         *,
         serial: _builtins.str = ...,
         issuer_key_id: _builtins.str = ...,
         not_after_unix_ms: _builtins.int = ...,
+        lifetime_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["issuer_key_id", b"issuer_key_id", "not_after_unix_ms", b"not_after_unix_ms", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["issuer_key_id", b"issuer_key_id", "lifetime_ms", b"lifetime_ms", "not_after_unix_ms", b"not_after_unix_ms", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -601,6 +605,7 @@ class Cluster(_message.Message):
     REMOVED_NODES_FIELD_NUMBER: _builtins.int
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    EXPIRED_USERS_FIELD_NUMBER: _builtins.int
     EVENT_KEY_FIELD_NUMBER: _builtins.int
     PAGE_SESSIONS_FIELD_NUMBER: _builtins.int
     LOCAL_CA_PEM_FIELD_NUMBER: _builtins.int
@@ -638,6 +643,10 @@ class Cluster(_message.Message):
         """Only `CA.ListUsers` returns these."""
 
     @_builtins.property
+    def expired_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
+        """Those whose last certificate has expired recently. They have no access, and are kept only to be reported."""
+
+    @_builtins.property
     def page_sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PageSession]:
         """Oldest first. No call returns their digests."""
 
@@ -664,6 +673,7 @@ class Cluster(_message.Message):
         removed_nodes: _abc.Iterable[Global___RemovedNode] | None = ...,
         schema_version: _builtins.int = ...,
         users: _abc.Iterable[Global___User] | None = ...,
+        expired_users: _abc.Iterable[Global___User] | None = ...,
         event_key: _builtins.bytes = ...,
         page_sessions: _abc.Iterable[Global___PageSession] | None = ...,
         local_ca_pem: _builtins.bytes = ...,
@@ -676,7 +686,7 @@ class Cluster(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec", "upgrade_notes", b"upgrade_notes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2824,6 +2834,8 @@ class Destination(_message.Message):
     ADDED_BY_FIELD_NUMBER: _builtins.int
     LAST_DELIVERY_FIELD_NUMBER: _builtins.int
     QUEUED_FIELD_NUMBER: _builtins.int
+    STACKS_FIELD_NUMBER: _builtins.int
+    ONLY_CRITICAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     masked_url: _builtins.str
@@ -2832,9 +2844,14 @@ class Destination(_message.Message):
     """It gets a request every minute instead of messages."""
     added_by: _builtins.str
     queued: _builtins.int
+    only_critical: _builtins.bool
     @_builtins.property
     def last_delivery(self) -> Global___Delivery:
         """Only in responses: the last attempt, and the number of messages that wait."""
+
+    @_builtins.property
+    def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If there are any, it hears only of the problems of these stacks."""
 
     def __init__(
         self,
@@ -2846,10 +2863,12 @@ class Destination(_message.Message):
         added_by: _builtins.str = ...,
         last_delivery: Global___Delivery | None = ...,
         queued: _builtins.int = ...,
+        stacks: _abc.Iterable[_builtins.str] | None = ...,
+        only_critical: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_delivery", b"last_delivery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "heartbeat", b"heartbeat", "id", b"id", "last_delivery", b"last_delivery", "masked_url", b"masked_url", "name", b"name", "queued", b"queued"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "heartbeat", b"heartbeat", "id", b"id", "last_delivery", b"last_delivery", "masked_url", b"masked_url", "name", b"name", "only_critical", b"only_critical", "queued", b"queued", "stacks", b"stacks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2951,16 +2970,25 @@ class Announcement(_message.Message):
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_CONSEQUENCE_FIELD_NUMBER: _builtins.int
     IS_FLAPPING_FIELD_NUMBER: _builtins.int
+    DESTINATION_IDS_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """ClusterProblem.key"""
     subject: _builtins.str
     """Such as "node node-2"."""
     severity: _builtins.int
+    """The worst among the problems with the same first cause."""
     at_unix_ms: _builtins.int
     """The problems of one message have the same time."""
     is_consequence: _builtins.bool
     """It follows from another announced problem."""
     is_flapping: _builtins.bool
+    summary: _builtins.str
+    """The start of ClusterProblem.summary. Empty for a consequence."""
+    @_builtins.property
+    def destination_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Who was told. Empty in a record of 0.1.0."""
+
     def __init__(
         self,
         *,
@@ -2970,10 +2998,12 @@ class Announcement(_message.Message):
         at_unix_ms: _builtins.int = ...,
         is_consequence: _builtins.bool = ...,
         is_flapping: _builtins.bool = ...,
+        destination_ids: _abc.Iterable[_builtins.str] | None = ...,
+        summary: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "is_consequence", b"is_consequence", "is_flapping", b"is_flapping", "key", b"key", "severity", b"severity", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "destination_ids", b"destination_ids", "is_consequence", b"is_consequence", "is_flapping", b"is_flapping", "key", b"key", "severity", b"severity", "subject", b"subject", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

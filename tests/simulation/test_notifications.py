@@ -62,6 +62,24 @@ def test_a_destination_that_is_down_delays_no_other_and_gets_its_messages_from_t
     run(scenario())
 
 
+@pytest.mark.promise
+def test_a_power_cut_reaches_only_the_stacks_that_it_hurts() -> None:
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            api = outside.cluster.manager.control._destinations
+            await api.add(control.AddDestinationRequest(url=GOOD, stacks=["shop"]))
+            await api.add(control.AddDestinationRequest(url=BAD, stacks=["blog"]))
+            with pytest.raises(AlreadyExists):
+                await outside.add(GOOD)
+            await outside.power(on=False, for_s=90)
+            assert "has been down" in outside.received[GOOD][0].body
+            await outside.change_leader()
+            await outside.power(on=True, for_s=130)
+            assert (outside.types()[1:], outside.types(BAD)) == (["success"], [])
+
+    run(scenario())
+
+
 def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orch_proto.defaults.NOTIFY_RETRY_MS", 60_000)
 

@@ -6,8 +6,9 @@ import argparse
 import sys
 from typing import Final
 
+from orch import Severity
 from orch_cli.connection import connect, for_each
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, note
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago
@@ -26,11 +27,18 @@ def _result(destination: Destination) -> str:
     return " ".join(parts)
 
 
+def _receives(destination: Destination) -> str:
+    if destination.heartbeat:
+        return "heartbeats"
+    messages = "critical messages" if destination.only_critical else "messages"
+    return f"{messages} about {', '.join(destination.stacks)}" if destination.stacks else messages
+
+
 _DESTINATIONS: Final = Listing[Destination](
     columns=(
         Column("Name", "NAME", lambda each: each.name),
         Column("URL", "URL", lambda each: each.masked_url),
-        Column("Receives", "RECEIVES", lambda each: "heartbeats" if each.heartbeat else "messages"),
+        Column("Receives", "RECEIVES", _receives),
         Column("LastDelivery", "LAST DELIVERY", lambda each: format_ago(each.last_delivery.at_unix_ms) or "never"),
         Column("Result", "RESULT", _result),
     ),
@@ -48,6 +56,15 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--name", default="", help="name of the destination (default: its kind)")
     parser.add_argument(
+        "--stack", action="append", default=[], metavar="NAME", help="only the problems of a stack (repeatable)"
+    )
+    parser.add_argument(
+        "--severity",
+        choices=("warning", "critical"),
+        default="warning",
+        help="only problems that are at least this bad (default: warning)",
+    )
+    parser.add_argument(
         "--heartbeat", action="store_true", help="send no messages, but request the URL every minute for a monitor"
     )
 
@@ -55,7 +72,16 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
 async def _run_add(arguments: argparse.Namespace) -> int:
     url = sys.stdin.readline() if arguments.url == "-" else arguments.url
     async with connect(arguments) as cluster:
-        added = await cluster.notifications.add(url, name=arguments.name, heartbeat=arguments.heartbeat)
+        added = await cluster.notifications.add(
+            url,
+            name=arguments.name,
+            heartbeat=arguments.heartbeat,
+            stacks=arguments.stack,
+            severity=Severity[arguments.severity.upper()],
+        )
+        if added.stacks:
+            known = {each.annotations.name for each in await cluster.stacks.list()}
+            warn(*(f"there is no stack {name} yet; see orch stack ls" for name in added.stacks if name not in known))
     print(added.name, flush=True)
     note(f"to try it, run: orch notify test {added.name}")
     return EXIT_OK

@@ -27,6 +27,7 @@ from orch_model.status.service_wording import FAULT_ADVICE
 from orch_model.status.shortage_problems import blocking_shortage, shortage_problems
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.upgrade_problems import upgrade_problems
+from orch_model.status.user_problems import user_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
 from orch_model.volumes.drivers import ORPHAN_PREFIX
 from orch_proto import defaults
@@ -83,6 +84,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_managers(snapshot, nodes),
         *_etcd(snapshot),
         *upgrade_problems(snapshot),
+        *user_problems(snapshot),
         *backup_problems(snapshot),
         *nodes.values(),
         *shortage_problems(snapshot),

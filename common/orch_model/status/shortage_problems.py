@@ -36,7 +36,7 @@ _WORDINGS: Final = {
         "container layers",
         "Containers write outside their volumes. Replace or remove them, and lower their `storage_opt.size`.",
     ),
-    "logs": _Wording("logs", "Lower `max-size` in the `logging` options of noisy services, or enlarge the disk."),
+    "logs": _Wording("logs", "Lower `orchd --keep-logs-size` on that host, or enlarge the disk."),
     "state": _Wording("orch's state", "Enlarge the disk. Do not delete files in orch's state directory."),
     "files": _Wording("files outside orch", _SEARCH),
     "uncounted": _Wording("files outside orch or not counted", _SEARCH),

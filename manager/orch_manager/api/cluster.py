@@ -18,6 +18,7 @@ from orch_manager.api import datastore_health
 from orch_manager.api.backups import troubled_records
 from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_name_visible, is_visible
+from orch_manager.ca.users import expiring_users
 from orch_manager.clock import Clock
 from orch_manager.errors import explain, sees_datastore
 from orch_manager.forwarding.leader import LeaderTracker
@@ -30,6 +31,7 @@ from orch_manager.state.faults import faulted_objects
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.volume_copies import LOST, has_usable_copy, known_state
 from orch_manager.store.store import Store
+from orch_manager.store.tables import cluster_of
 from orch_manager.upgrade.findings import upgrade_findings
 from orch_model.compatibility import is_converted
 from orch_model.nodes import node_problems, node_status
@@ -118,6 +120,7 @@ class ClusterApi:
         status = self._store.engine.status()
         now_ms = self._clock.unix_ms()
         info = self._managers_view()
+        info.expiring_users.extend(expiring_users(cluster_of(self._store), now_ms))
         if status.datastore is not None:
             info.datastore.CopyFrom(datastore_health.describe(status.datastore, status.problem, now_ms))
         return await self._store.read_in_thread("", lambda: self._with_objects(info))
@@ -214,7 +217,11 @@ class ClusterApi:
         return response
 
     async def _own_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
-        return await in_thread(self._store, partial(self._with_objects, self._managers_view(probed)))
+        response = self._managers_view(probed)
+        caller = current_call().caller
+        serial = None if is_admin(caller) else caller.serial
+        response.expiring_users.extend(expiring_users(cluster_of(self._store), self._clock.unix_ms(), serial=serial))
+        return await in_thread(self._store, partial(self._with_objects, response))
 
     def _with_objects(self, response: control.ClusterInfoResponse) -> control.ClusterInfoResponse:
         nodes = self._store.all(Node)

@@ -14,6 +14,7 @@ from orch_manager.errors import translate_errors
 from orch_manager.notifications.notifier import NOTIFICATIONS_ID, Notifier
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_model.limits import STACK_NAME
 from orch_proto.control_pb2 import AddDestinationRequest
 from orch_proto.defaults import NOTIFY_DESTINATIONS
 from orch_proto.objects_pb2 import Destination, Notification, Notifications
@@ -43,12 +44,11 @@ class DestinationApi:
         """Checks a URL without contacting it, and stores it.
 
         Raises:
-            InvalidArgument: the URL or the name is not valid.
+            InvalidArgument: the URL, the name or a limit is not valid.
             AlreadyExists: the name is taken, or the URL was added in another way.
             ResourceExhausted: there are too many destinations.
         """
-        if request.name and not _NAME.fullmatch(request.name):
-            raise InvalidArgument(_ADD, "the name is not valid", "use letters, digits, '_', '.' and '-'")
+        _check_options(request)
         url = request.url.strip()
         scheme, masked = _scheme_and_mask(url)
         if request.heartbeat and scheme not in _WEB:
@@ -59,14 +59,21 @@ class DestinationApi:
             kind = scheme
             if reason := await self._notifier.run_sender("check", url, Notification()):
                 raise InvalidArgument(_ADD, f"the URL cannot be used: {reason}", _URL_ADVICE)
-        new = Destination(id=self._ids.new(), masked_url=masked, heartbeat=request.heartbeat, added_by=current_author())
+        new = Destination(
+            id=self._ids.new(),
+            masked_url=masked,
+            heartbeat=request.heartbeat,
+            added_by=current_author(),
+            stacks=sorted(set(request.stacks)),
+            only_critical=request.only_critical,
+        )
 
         def write(transaction: Transaction) -> Destination:
             exists = transaction.get(Notifications, NOTIFICATIONS_ID) is not None
             edited = transaction.edit(Notifications, NOTIFICATIONS_ID) if exists else Notifications(id=NOTIFICATIONS_ID)
             for each in edited.destinations:
                 is_same_url = edited.urls[each.id] == url
-                is_repeat = is_same_url and request.name in ("", each.name) and request.heartbeat == each.heartbeat
+                is_repeat = is_same_url and request.name in ("", each.name) and _receives(new) == _receives(each)
                 if is_repeat:
                     return each
                 if is_same_url or each.name == request.name:
@@ -126,6 +133,19 @@ class DestinationApi:
             described.append(Destination(last_delivery=last, queued=len(self._notifier.queued(each))))
             described[-1].MergeFrom(each)
         return described
+
+
+def _check_options(request: AddDestinationRequest) -> None:
+    if request.name and not _NAME.fullmatch(request.name):
+        raise InvalidArgument(_ADD, "the name is not valid", "use letters, digits, '_', '.' and '-'")
+    if request.heartbeat and (request.stacks or request.only_critical):
+        raise InvalidArgument(_ADD, "a heartbeat is for the whole cluster", "leave out --stack and --severity")
+    if not all(map(STACK_NAME.fullmatch, request.stacks)):
+        raise InvalidArgument(_ADD, "the name of a stack is not valid", "repeat --stack for each; see orch stack ls")
+
+
+def _receives(destination: Destination) -> tuple[bool, bool, list[str]]:
+    return destination.heartbeat, destination.only_critical, list(destination.stacks)
 
 
 def _find(stored: Notifications, name: str, what: str) -> Destination:

@@ -319,7 +319,7 @@ class CAService(PageSessionService, CAServicer):
                 now_unix_ms=self._clock.unix_ms(),
             )
             details = facts(issued)
-            warnings = users.add_certificate(cluster, details, caller.id or caller.kind)
+            warnings = users.add_certificate(cluster, details, caller.id or caller.kind, lifetime_ms)
             transaction.update(cluster)
             return ca.IssueUserCertificateResponse(
                 certificate_pem=issued,

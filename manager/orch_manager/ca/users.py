@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from orch_model.access.teams import stated_name
+from orch_model.compatibility import is_converted
+from orch_model.status.user_problems import last_certificate, warning_period
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, User, UserCertificate
 from orch_rpc.callers import USER_ROLES
@@ -12,7 +14,7 @@ from orch_rpc.certificates import CertificateInfo
 from orch_rpc.errors import NotFound, ResourceExhausted
 
 
-def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str) -> list[str]:
+def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str, lifetime_ms: int) -> list[str]:
     """Lists a new certificate, and returns warnings. A user has one role and team, so a change revokes the others.
 
     Raises:
@@ -36,8 +38,12 @@ def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str) -
         )
     user.role, user.team, user.added_by = role, team, issued_by
     user.certificates.add(
-        serial=issued.serial, issuer_key_id=issued.issuer_key_id, not_after_unix_ms=issued.not_after_unix_ms
+        serial=issued.serial,
+        issuer_key_id=issued.issuer_key_id,
+        not_after_unix_ms=issued.not_after_unix_ms,
+        lifetime_ms=lifetime_ms,
     )
+    _retain_expired(cluster, lambda each: each.name != name)
     return warnings
 
 
@@ -47,9 +53,10 @@ def remove_user(cluster: Cluster, name: str) -> User:
     Raises:
         NotFound: there is no such user.
     """
-    for index, user in enumerate(cluster.users):
-        if user.name == name:
-            return cluster.users.pop(index)
+    for users in (cluster.users, cluster.expired_users):
+        for index, user in enumerate(users):
+            if user.name == name:
+                return users.pop(index)
     raise NotFound(f"cannot remove user {name}", "there is no such user", "see orch cluster user ls")
 
 
@@ -61,3 +68,32 @@ def retain_certificates(cluster: Cluster, is_retained: Callable[[UserCertificate
         user.certificates.extend(retained)
         if not retained:
             del cluster.users[index]
+
+
+def forget_expired(cluster: Cluster, now_ms: int) -> None:
+    """Drops the expired certificates. A user who has no other is remembered, so that expiry is not a recovery."""
+    if is_converted(cluster):  # a manager of 0.1.0 stops at an unknown field
+        expired = (user for user in cluster.users if last_certificate(user).not_after_unix_ms <= now_ms)
+        cluster.expired_users.extend(map(_brief, expired))
+        _retain_expired(cluster, lambda user: now_ms in warning_period(user))
+    retain_certificates(cluster, lambda each: each.not_after_unix_ms > now_ms)
+
+
+def expiring_users(cluster: Cluster, now_ms: int, *, serial: str | None = None) -> list[User]:
+    """Returns the users whose expiry is a problem, or of those only the one who has a certificate with `serial`."""
+    users = [*cluster.expired_users, *cluster.users]
+    if serial is not None:
+        users = [user for user in cluster.users if any(each.serial == serial for each in user.certificates)]
+    return [_brief(user) for user in users if now_ms in warning_period(user)][: defaults.USER_WARNINGS]
+
+
+def _brief(user: User) -> User:
+    last = last_certificate(user)
+    times = UserCertificate(not_after_unix_ms=last.not_after_unix_ms, lifetime_ms=last.lifetime_ms)
+    return User(name=user.name, role=user.role, team=user.team, certificates=[times])
+
+
+def _retain_expired(cluster: Cluster, is_retained: Callable[[User], bool]) -> None:
+    retained = list(filter(is_retained, cluster.expired_users))
+    del cluster.expired_users[:]
+    cluster.expired_users.extend(retained[-defaults.USER_WARNINGS :])

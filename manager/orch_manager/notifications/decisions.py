@@ -11,21 +11,25 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import Final
 
 from orch_model.status.problems import ClusterProblem
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Announcement, NotificationRecord
 
+#: The topics of a service that are not about whether it runs, and may last for days.
+_SEPARATE_TOPICS: Final = ("certificate", "fault", "maximum", "update")
+_SUMMARY_CHARACTERS: Final = 120
+
 
 class _Trend(Enum):
-    #: The object has a problem that is news.
+    #: The concern has a problem that is news.
     TROUBLED = auto()
     #: It is free of its announced problems.
     RECOVERED = auto()
 
 
-#: Since when each object has been troubled or has recovered.
-#: They are kept by object, because the cause of a service's trouble can change while the trouble lasts.
+#: Since when each `_concern` has been troubled or has recovered.
 Timers = Mapping[tuple[str, _Trend], int]
 
 
@@ -47,35 +51,39 @@ class Decision:
 def decide(record: NotificationRecord, timers: Timers, problems: Sequence[ClusterProblem], now_ms: int) -> Decision:
     """Compares the present problems, worst first, with those that were announced."""
     present = {problem.key: problem for problem in problems}
-    roots = {problem.key: _root(problem, present) for problem in problems}
+    roots = {problem.key: root_key(problem, present) for problem in problems}
     known = {each.key: each for each in record.open}
+    # A cause is as bad as its worst consequence.
+    severities = {roots[each.key]: each.severity for each in sorted(problems, key=lambda each: each.severity)}
     for problem in problems:  # what follows from an announced problem belongs to its message
         if problem.key not in known and (root := known.get(roots[problem.key])):
-            known[problem.key] = _announcement(problem, root.at_unix_ms, is_consequence=True)
+            known[problem.key] = _announcement(problem, root.severity, root.at_unix_ms, is_consequence=True)
 
     waits_ms = {}
     for problem in problems:
         is_known_consequence = roots[problem.key] != problem.key and problem.key in known
-        wait_ms = _wait_ms(problem, known.get(problem.key))
+        wait_ms = _wait_ms(severities[roots[problem.key]], known.get(problem.key))
         if wait_ms and not is_known_consequence:
             waits_ms[problem.key] = wait_ms
-    subjects = {problem.key: _subject(problem) for problem in problems}
-    recovered = {each.subject for each in known.values()}.difference(subjects.values())
-    trends = [(subjects[key], _Trend.TROUBLED) for key in waits_ms]
-    trends += [(subject, _Trend.RECOVERED) for subject in recovered]
+    trends = [(_concern(key), _Trend.TROUBLED) for key in waits_ms]
+    trends += [(concern, _Trend.RECOVERED) for concern in _recovered(known, present)]
     timers = {trend: min(timers.get(trend, now_ms), now_ms) for trend in trends}  # the clock may have been set back
 
-    left_ms = {key: timers[subjects[key], _Trend.TROUBLED] + wait_ms - now_ms for key, wait_ms in waits_ms.items()}
+    left_ms = {key: timers[_concern(key), _Trend.TROUBLED] + wait_ms - now_ms for key, wait_ms in waits_ms.items()}
     due: set[str] = set()
     if any(each <= 0 for each in left_ms.values()):
         due = {roots[key] for key, each in left_ms.items() if each <= defaults.NOTIFY_GATHER_MS}
     announce = _with_consequences(due, problems, roots)
     cleared = [each for each in record.cleared if now_ms - each.at_unix_ms < defaults.NOTIFY_FLAPPING_WINDOW_MS]
     earlier = Counter(each.key for each in cleared)
+    # A problem that has got worse still ends together with the others of its first message.
+    first_ms = {key: each.at_unix_ms for key, each in known.items() if not each.is_consequence}
     for problem in announce:
-        known[problem.key] = new = _announcement(problem, now_ms, is_consequence=problem.key not in due)
+        key = roots[problem.key]
+        new = _announcement(problem, severities[key], first_ms.get(key, now_ms), is_consequence=problem.key != key)
+        known[problem.key] = new
         new.is_flapping = not new.is_consequence and earlier[problem.key] + 1 >= defaults.NOTIFY_FLAPPING_COUNT
-        timers.pop((new.subject, _Trend.TROUBLED), None)
+        timers.pop((_concern(new.key), _Trend.TROUBLED), None)
 
     clear = []
     if _over(known.values(), timers, now_ms, early_ms=0):
@@ -98,7 +106,7 @@ def _with_consequences(
     return sorted(chosen, key=lambda problem: (rank[roots[problem.key]], roots[problem.key] != problem.key))
 
 
-def _root(problem: ClusterProblem, present: Mapping[str, ClusterProblem]) -> str:
+def root_key(problem: ClusterProblem, present: Mapping[str, ClusterProblem]) -> str:
     """Returns the key of the first cause of a problem, which may be the problem itself."""
     seen = {problem.key}
     while problem.caused_by in present and problem.caused_by not in seen:
@@ -107,22 +115,39 @@ def _root(problem: ClusterProblem, present: Mapping[str, ClusterProblem]) -> str
     return problem.key
 
 
-def _wait_ms(problem: ClusterProblem, announced: Announcement | None) -> int:
+def _wait_ms(severity: int, announced: Announcement | None) -> int:
     """Returns how long a problem must stay as it is to be announced, or 0 if it is no news."""
-    if announced is not None and announced.is_consequence:  # it has outlasted its cause
-        return defaults.NOTIFY_STRAGGLER_MS
-    return defaults.NOTIFY_ANNOUNCE_MS if announced is None or problem.severity > announced.severity else 0
+    if announced is None or severity > announced.severity:
+        return defaults.NOTIFY_ANNOUNCE_MS
+    return defaults.NOTIFY_STRAGGLER_MS if announced.is_consequence else 0  # it has outlasted its cause
+
+
+def _concern(key: str) -> str:
+    """Returns what must be well for a problem to be over.
+
+    That is usually the problem alone. But the reason why a service does not run can change while the trouble lasts.
+    """
+    kind, _, rest = key.partition("/")
+    name, _, topic = rest.partition("/")
+    return f"{kind}/{name}" if kind in ("service", "container") and not topic.startswith(_SEPARATE_TOPICS) else key
+
+
+def _recovered(announced: Collection[str], present: Collection[str]) -> set[str]:
+    """Returns the concerns that have no problem left. Those of a failed node wait until it can report them."""
+    silent = tuple(f"{key}/" for key in present if key.rpartition("/")[0] == "node")
+    return {_concern(key) for key in announced if not key.startswith(silent)}.difference(map(_concern, present))
 
 
 def _subject(problem: ClusterProblem) -> str:
     return problem.name if problem.kind == "cluster" else f"{problem.kind} {problem.name}"
 
 
-def _announcement(problem: ClusterProblem, at_unix_ms: int, *, is_consequence: bool) -> Announcement:
+def _announcement(problem: ClusterProblem, severity: int, at_unix_ms: int, *, is_consequence: bool) -> Announcement:
     return Announcement(
         key=problem.key,
         subject=_subject(problem),
-        severity=problem.severity,
+        summary="" if is_consequence else problem.summary[:_SUMMARY_CHARACTERS],
+        severity=severity,
         at_unix_ms=at_unix_ms,
         is_consequence=is_consequence,
     )
@@ -131,7 +156,7 @@ def _announcement(problem: ClusterProblem, at_unix_ms: int, *, is_consequence: b
 def _is_gone(announced: Announcement, timers: Timers, now_ms: int, for_ms: int) -> bool:
     if announced.is_flapping:
         for_ms = defaults.NOTIFY_FLAPPING_CLEAR_MS
-    return now_ms - timers.get((announced.subject, _Trend.RECOVERED), now_ms) >= for_ms
+    return now_ms - timers.get((_concern(announced.key), _Trend.RECOVERED), now_ms) >= for_ms
 
 
 def _over(announced: Collection[Announcement], timers: Timers, now_ms: int, *, early_ms: int) -> list[Announcement]:

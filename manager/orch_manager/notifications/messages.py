@@ -36,7 +36,10 @@ def messages_for(decision: Decision, cluster: Cluster, now_ms: int) -> list[Noti
     messages = []
     if decision.clear:
         subjects = list(dict.fromkeys(each.subject for each in decision.clear))
-        lines = [f"Resolved: {subject}" for subject in subjects[:_MOST]]
+        lines = []
+        for subject in subjects[:_MOST]:  # its other problems may remain
+            ended = "; ".join(each.summary for each in decision.clear if each.subject == subject and each.summary)
+            lines.append(f"Resolved: {subject} (was: {ended})" if ended else f"Resolved: {subject}")
         lines += [*_more(subjects), "", f"Reported at {_time(min(each.at_unix_ms for each in decision.clear))}."]
         lines.append("Other problems remain. Run: orch status" if decision.open else "No reported problem remains.")
         messages.append(_message(cluster, f"resolved: {subjects[0]}{_others(subjects)}", lines, "success", now_ms))

@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from copy import deepcopy
-from functools import partial
 from typing import Final
 
 from orch_consensus.errors import ProposalError
 from orch_manager.clock import Clock
 from orch_manager.events.reader import EventReader
-from orch_manager.notifications.decisions import Timers, decide
+from orch_manager.notifications.audiences import decide_for_all
+from orch_manager.notifications.decisions import Timers
 from orch_manager.notifications.delivery import run_sender
 from orch_manager.notifications.finder import ProblemFinder
-from orch_manager.notifications.messages import marked_as_restored, messages_for, trial_message
+from orch_manager.notifications.messages import marked_as_restored, trial_message
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
@@ -61,7 +61,7 @@ class Notifier:
         self._events_due_s = 0.0
         self.run_sender = run_sender
         self.record = NotificationRecord()
-        self._timers: Timers = {}
+        self._timers: dict[str, Timers] = {}
 
     def stored(self) -> Notifications:
         """Returns the stored object, or an empty one."""
@@ -112,25 +112,27 @@ class Notifier:
                 task.cancel()
 
     async def _look(self, finder: ProblemFinder) -> None:
-        receivers = [each.id for each in self.stored().destinations if not each.heartbeat]
-        if not receivers:  # whoever is added next hears about the problems that exist then
+        receivers = [each for each in self.stored().destinations if not each.heartbeat]
+        if not receivers:
             self._timers = {}
             del self.record.open[:]
             return
         events = await self._recent_failures()
         info = await self._info()
         now_ms = self._clock.unix_ms()
-        problems = await self._store.read_in_thread("", partial(finder.find, now_ms, info, events))
-        decision = decide(self.record, self._timers, problems, now_ms)
-        messages = messages_for(decision, info.cluster, now_ms)
-        for message in messages:
-            message.destination_ids.extend(receivers)
+        record = deepcopy(self.record)  # deliveries change it meanwhile
+
+        def decide() -> tuple[NotificationRecord, dict[str, Timers]]:
+            problems = finder.find(now_ms, info, events)
+            return decide_for_all(receivers, record, self._timers, problems, cluster=info.cluster, now_ms=now_ms)
+
+        new, self._timers = await self._store.read_in_thread("", decide)
+        for message in new.outbox:
             _log.info("notify.queued", title=message.title)
-        self._timers = decision.timers
         self.record = NotificationRecord(
-            open=decision.open,
-            cleared=decision.cleared,
-            outbox=[*self.record.outbox, *messages],
+            open=new.open,
+            cleared=new.cleared,
+            outbox=[*self.record.outbox, *new.outbox],
             deliveries=self.record.deliveries,
         )
 

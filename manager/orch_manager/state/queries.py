@@ -106,6 +106,7 @@ def redacted(item: StoreObject) -> Object:
         copied.root_ca.ClearField("rotation")
         copied.ClearField("unlock_key")
         copied.ClearField("users")
+        copied.ClearField("expired_users")
         copied.ClearField("event_key")
         copied.ClearField("page_sessions")
         copied.ClearField("teams")

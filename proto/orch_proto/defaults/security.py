@@ -29,6 +29,15 @@ USER_CERTIFICATE_LIFETIME_MS: Final = _group.add(
 USER_CERTIFICATE_MAX_LIFETIME_MS: Final = _group.add(
     "longest user certificate lifetime", 31_622_400_000, "ms", "limit", "a leap year"
 )
+USER_WARNING_SHARE: Final = _group.add(
+    "warning before a user's certificate expires, as a fraction of the lifetime",
+    0.2,
+    "ratio",
+    "default",
+    "6 of 30 days",
+)
+USER_WARNING_MAX_MS: Final = _group.add("longest such warning", 1_209_600_000, "ms", "limit", "outlasts a holiday")
+USER_WARNINGS: Final = _group.add("users with such a warning", 100, "count", "limit", "bounds the status")
 USER_CERTIFICATES: Final = _group.add(
     "valid user certificates", 1_000, "count", "limit", "the cluster stores each until it expires"
 )

@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from orch_manager.notifications.decisions import Timers, decide
-from orch_manager.notifications.messages import messages_for, without_output
+from orch_manager.notifications.audiences import decide_for_all
+from orch_manager.notifications.decisions import Timers
+from orch_manager.notifications.messages import without_output
+from orch_model.compatibility import SCHEMA_VERSION
 from orch_model.status.problems import ClusterProblem, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import Cluster, Notification, NotificationRecord, Service, Task
+from orch_proto.objects_pb2 import Cluster, Destination, Notification, NotificationRecord, Service, Task
 from orch_proto.types_pb2 import (
     FAILURE_REASON_HOOK,
     FAILURE_REASON_UNHEALTHY,
@@ -24,14 +26,17 @@ NODE = ClusterProblem("node/2", Severity.CRITICAL, "node", "node-2", "is down", 
 OTHER = replace(NODE, key="node/3", name="node-3")
 WEB = ClusterProblem("service/web", Severity.WARNING, "service", "web", "has 2 of 3 replicas", "exit code 1")
 DB = ClusterProblem("service/db", Severity.CRITICAL, "service", "db", "waits", "its volume", caused_by=NODE.key)
+DISK = ClusterProblem("node/2/space/state", Severity.WARNING, "node", "node-2", "is 97% full", "volume bank_data")
 
 
 class Timeline:
     """Looks at the given problems every two seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, *others: Destination) -> None:
+        self.destinations = [Destination(id="all"), *others]
+        self.cluster = Cluster(id="c1", schema_version=SCHEMA_VERSION)
         self.record = NotificationRecord()
-        self.timers: Timers = {}
+        self.timers: dict[str, Timers] = {}
         self.now_ms = 1_000_000
         self.sent: list[Notification] = []
 
@@ -39,11 +44,15 @@ class Timeline:
         """Returns the titles of the messages of that time."""
         before = len(self.sent)
         for _ in range(seconds // 2):
-            decision = decide(self.record, self.timers, problems, self.now_ms)
-            self.record, self.timers = NotificationRecord(open=decision.open, cleared=decision.cleared), decision.timers
-            self.sent += messages_for(decision, Cluster(id="c1"), self.now_ms)
+            self.record, self.timers = decide_for_all(
+                self.destinations, self.record, self.timers, problems, cluster=self.cluster, now_ms=self.now_ms
+            )
+            self.sent += self.record.outbox
             self.now_ms += 2000
         return [message.title.removeprefix("[orch c1] ") for message in self.sent[before:]]
+
+    def types(self, destination: str) -> list[str]:
+        return [message.type for message in self.sent if destination in message.destination_ids]
 
 
 def test_a_problem_is_announced_once_it_has_lasted_and_cleared_once_it_has_stayed_away() -> None:
@@ -121,6 +130,62 @@ def test_a_service_whose_cause_keeps_changing_is_announced_and_not_cleared() -> 
         time.lasts(seconds, unhealthy)
     assert [message.type for message in time.sent] == ["warning", "warning"]
     assert time.lasts(100) == ["resolved: service web"]
+
+
+@pytest.mark.parametrize(("lasting", "passing"), [(DISK, NODE), (replace(WEB, key="service/web/certificate/a"), WEB)])
+def test_a_lasting_warning_does_not_withhold_the_recovery_of_its_object(
+    lasting: ClusterProblem, passing: ClusterProblem
+) -> None:
+    time = Timeline()
+    time.lasts(100, lasting)
+    time.lasts(100, passing, lasting)
+    assert len(time.lasts(62, lasting)) == 1
+    assert f"(was: {passing.summary})" in time.sent[-1].body
+
+
+def test_a_disk_that_fills_up_is_one_story_and_does_not_recover_by_a_power_cut() -> None:
+    time, full = Timeline(), replace(NODE, severity=Severity.WARNING, caused_by=DISK.key)
+    assert time.lasts(100, DISK) + time.lasts(100, full, DISK) == ["node-2 is 97% full"]
+    assert time.lasts(42, NODE) == ["node-2 is down"]
+    assert time.lasts(400, NODE) == []
+
+
+def test_a_stack_hears_of_its_outage_and_its_recovery_whatever_the_node_does() -> None:
+    time = Timeline(Destination(id="shop", stacks=["shop"]), Destination(id="blog", stacks=["blog"]))
+    bank = replace(DB, key="service/bank_db", name="bank_db", stack="bank", caused_by=DISK.key)
+    time.lasts(100, DISK, bank)
+    time.lasts(100, DISK, bank, replace(DB, stack="shop", caused_by=DISK.key))
+    time.lasts(100, DISK, bank)
+    assert (time.types("all"), time.types("shop"), time.types("blog")) == (["failure"], ["failure", "success"], [])
+    assert "Cause: node-2 is 97% full" in time.sent[1].body
+    assert "node-2" not in time.sent[2].body
+    assert "bank" not in str(time.sent[1:])
+
+
+@pytest.mark.parametrize("cause", [(), (DISK,)])
+def test_an_escalation_reaches_a_destination_for_critical_problems(cause: tuple[ClusterProblem, ...]) -> None:
+    time, web = Timeline(Destination(id="pager", only_critical=True)), replace(WEB, caused_by=DISK.key)
+    time.lasts(100, web, *cause)
+    assert time.types("pager") == []
+    time.lasts(42, replace(web, severity=Severity.CRITICAL), *cause)
+    time.lasts(100, web, *cause)
+    assert time.types("pager") == ["failure"]
+    time.lasts(100)
+    assert (time.types("all"), time.types("pager")) == (["warning", "failure", "success"], ["failure", "success"])
+
+
+def test_a_recovery_goes_to_those_who_got_the_alarm_even_across_an_upgrade() -> None:
+    time = Timeline(Destination(id="old"))
+    time.cluster.schema_version = 1
+    time.lasts(100, NODE)
+    assert [(list(each.destination_ids), each.summary) for each in time.record.open] == [([], "")]
+    time.cluster.schema_version = SCHEMA_VERSION
+    for name in ("new", "late"):
+        time.lasts(100, NODE)
+        time.destinations.append(Destination(id=name))
+    time.lasts(100)
+    assert time.types("all") == time.types("old") == time.types("new") == ["failure", "success"]
+    assert time.types("late") == []
 
 
 def test_a_new_leader_neither_repeats_nor_forgets() -> None:

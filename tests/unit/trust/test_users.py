@@ -87,12 +87,12 @@ def test_a_new_role_or_team_revokes_the_earlier_certificates() -> None:
     cluster, issuer = Cluster(), TestCluster()
     for role, team, count in (("deploy", "blog", 1), ("deploy", "blog", 2), ("deploy", "shop", 1), ("read", "", 1)):
         issued = issuer.user("ci", CertificateRole(f"orch-user-{role}"), team=team).facts
-        users.add_certificate(cluster, issued, "anna")
+        users.add_certificate(cluster, issued, "anna", 60_000)
         assert [(each.role, each.team, len(each.certificates)) for each in cluster.users] == [(role, team, count)]
     for _ in range(defaults.USER_CERTIFICATES - 1):
-        users.add_certificate(cluster, issued, "anna")
+        users.add_certificate(cluster, issued, "anna", 60_000)
     with pytest.raises(ResourceExhausted, match="orch cluster user rm"):
-        users.add_certificate(cluster, issued, "anna")
+        users.add_certificate(cluster, issued, "anna", 60_000)
 
 
 @pytest.mark.long

@@ -1,0 +1,51 @@
+"""Finds the users who are about to lose their access, or have just lost it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from shlex import join, quote
+
+from orch_model.access.teams import stated_name
+from orch_model.status.problem import ClusterProblem, Severity, expiry
+from orch_model.status.snapshot import Snapshot
+from orch_proto import defaults
+from orch_proto.objects_pb2 import User, UserCertificate
+from orch_support.units import format_duration_ms
+
+
+def last_certificate(user: User) -> UserCertificate:
+    """Returns the user's certificate that expires last."""
+    return max(user.certificates, key=lambda each: each.not_after_unix_ms, default=UserCertificate())
+
+
+def warning_period(user: User) -> range:
+    """Returns the Unix milliseconds in which a user's expiry is a problem: for as long after it as before it."""
+    margin_ms = min(int(_lifetime_ms(user) * defaults.USER_WARNING_SHARE), defaults.USER_WARNING_MAX_MS)
+    expiry_ms = last_certificate(user).not_after_unix_ms
+    return range(expiry_ms - margin_ms, expiry_ms + margin_ms)
+
+
+def _lifetime_ms(user: User) -> int:
+    return last_certificate(user).lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
+
+
+def user_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields a problem for each user that the manager has listed."""
+    for user in snapshot.info.expiring_users:
+        # With another role or team, the command would revoke the certificate that still works.
+        access = ("--team", stated_name(user.team)) if user.team else ("--role", user.role)
+        lifetime = format_duration_ms(_lifetime_ms(user))
+        expiry_ms = last_certificate(user).not_after_unix_ms
+        file = f"{user.name}-{expiry_ms // 1000}.orch-context"  # the command does not overwrite an earlier file
+        yield ClusterProblem(
+            f"user/{user.name}",
+            Severity.WARNING,
+            "cluster",
+            f"user {user.name}",
+            f"has a certificate that {expiry(expiry_ms - snapshot.now_unix_ms)}",
+            "users' certificates are not renewed automatically",
+            "An admin issues a new one. The user then runs `orch context import --replace NAME FILE`, or replaces the "
+            f"secret in CI. If the user needs no access any more, run `orch cluster user rm {quote(user.name)}`.",
+            join(("orch", "cluster", "user", "add", user.name, *access, "--lifetime", lifetime, "-o", file)),
+            since_unix_ms=warning_period(user).start,
+        )

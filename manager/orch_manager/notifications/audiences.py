@@ -1,0 +1,90 @@
+"""Decides what each destination hears. No I/O.
+
+Each destination has its own view of the problems and its own announcements. So it hears of the end of exactly those
+problems that it was told about. What destinations have in common is stored once, with their IDs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import replace
+from typing import TypeVar
+
+from orch_manager.notifications.decisions import Timers, decide, root_key
+from orch_manager.notifications.messages import messages_for
+from orch_model.compatibility import is_converted
+from orch_model.status.problem import ClusterProblem, Severity
+from orch_proto.objects_pb2 import Announcement, Cluster, Destination, Notification, NotificationRecord
+
+_Addressed = TypeVar("_Addressed", Announcement, Notification)
+
+
+def decide_for_all(
+    destinations: Sequence[Destination],
+    record: NotificationRecord,
+    timers: Mapping[str, Timers],
+    problems: Sequence[ClusterProblem],
+    *,
+    cluster: Cluster,
+    now_ms: int,
+) -> tuple[NotificationRecord, dict[str, Timers]]:
+    """Returns a record with the announcements and only the new messages, and the running timers by destination ID."""
+    decisions = {}
+    for each in destinations:
+        own = NotificationRecord(open=_sent_to(each, record.open), cleared=_sent_to(each, record.cleared))
+        view = _view_of(each, problems, {announced.key for announced in own.open})
+        decisions[each.id] = decide(own, timers.get(each.id, {}), view, now_ms)
+    messages = _merged({key: messages_for(each, cluster, now_ms) for key, each in decisions.items()})
+    new = NotificationRecord(
+        open=_merged({key: each.open for key, each in decisions.items()}),
+        cleared=_merged({key: each.cleared for key, each in decisions.items()}),
+        outbox=sorted(messages, key=lambda message: message.type != "success"),
+    )
+    if not is_converted(cluster):  # A manager of 0.1.0 stops at an unknown field. All its destinations are alike.
+        for announced in (*new.open, *new.cleared):
+            announced.ClearField("destination_ids")
+            announced.ClearField("summary")
+    return new, {key: each.timers for key, each in decisions.items() if each.timers}
+
+
+def _view_of(
+    destination: Destination, problems: Sequence[ClusterProblem], announced: Collection[str]
+) -> list[ClusterProblem]:
+    """Returns the problems that a destination asks for. One that it knows stays, even if it becomes less severe."""
+    present = {each.key: each for each in problems}
+    stacks = set(destination.stacks)
+    in_scope = {key: each for key, each in present.items() if not stacks or each.stack in stacks}
+    least = Severity.CRITICAL if destination.only_critical else Severity.WARNING
+    wanted = {key: each for key, each in in_scope.items() if each.severity >= least or key in announced}
+    for key, problem in wanted.items():
+        if problem.caused_by in wanted or problem.caused_by not in present:
+            continue
+        root = present[root_key(problem, present)]
+        if root.key in wanted:
+            wanted[key] = replace(problem, caused_by=root.key)
+        elif root.key in in_scope or root.kind == "node":
+            # Only the summary: the details of a node's problem may name other stacks.
+            wanted[key] = replace(problem, cause=f"{root.name} {root.summary}; {problem.cause}")
+    return list(wanted.values())
+
+
+def _sent_to(destination: Destination, announcements: Iterable[Announcement]) -> list[Announcement]:
+    """An announcement without IDs is from 0.1.0, where no destination had a limit."""
+    has_limit = destination.stacks or destination.only_critical
+    return [
+        each
+        for each in announcements
+        if destination.id in each.destination_ids or not (each.destination_ids or has_limit)
+    ]
+
+
+def _merged(by_destination: Mapping[str, Sequence[_Addressed]]) -> list[_Addressed]:
+    """Returns each distinct item once, with the IDs of the destinations that have it."""
+    merged: dict[bytes, _Addressed] = {}
+    for destination_id, items in by_destination.items():
+        for item in items:
+            copy = deepcopy(item)
+            del copy.destination_ids[:]
+            merged.setdefault(copy.SerializeToString(), copy).destination_ids.append(destination_id)
+    return list(merged.values())
