@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
@@ -54,7 +54,7 @@ class LogReader:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._handle: BinaryIO | None = None
-        #: The number that the current file had when it was opened.
+        #: The number that the current file had when it was last seen.
         self._number = 0
         self._offset = 0
         #: How many bytes it has read or skipped.
@@ -74,7 +74,7 @@ class LogReader:
         """Returns an upper limit of what is left to read. For a follower, it need not list the files."""
         if self._handle is not None and self._is_current(0):
             return os.fstat(self._handle.fileno()).st_size
-        return self.size_bytes()
+        return 2 * self.size_bytes()  # A listing misses the files that are being renamed.
 
     def start_before_end(self, distance_bytes: int) -> None:
         """Moves to the first record within a distance of the log's end."""
@@ -120,19 +120,29 @@ class LogReader:
 
     def _open_next_file(self) -> bool:
         """Opens the file after the current one, or the oldest file if the current one was deleted."""
-        # A rotation renames the oldest file first. So while this file has its name, the next one has too.
-        if self._number and self._open(self._number - 1, lambda: self._is_current(self._number)):
+        if self._number and self._open_after(self._number, self._number - 1):
             return True
         for _ in range(_OPEN_ATTEMPTS):
-            inodes = self._inodes()
-            own = self._current_inode()
-            current = min((number for number, inode in inodes.items() if inode == own), default=math.inf)
-            newer = [number for number in inodes if number < current]
-            if not newer:
-                return False
-            if self._open(newer[0], lambda: self._inodes() == inodes):  # noqa: B023 -- called at once
-                return True
+            numbers = _numbers(self.path)
+            if self._handle is None or not os.fstat(self._handle.fileno()).st_nlink:
+                oldest = numbers[0]
+                if self._open(oldest, partial(self._are_missing, range(oldest + 1, oldest + 3))):
+                    return True
+                if _numbers(self.path) == [0]:
+                    return False
+            elif own := next(filter(self._is_current, range(self._number, numbers[0] + 2)), 0):
+                self._number = own
+                listed = max(number for number in numbers if number < own)
+                if self._open_after(own, own - 1) or self._open_after(own, listed):
+                    return True
         return False
+
+    def _open_after(self, own: int, number: int) -> bool:
+        """A rotation renames the oldest file first, so the next file cannot pass the current one."""
+        return self._open(number, lambda: self._are_missing(range(number + 1, own)) and self._is_current(own))
+
+    def _are_missing(self, numbers: range) -> bool:
+        return all(self._inode(number) is None for number in numbers)
 
     def _open(self, number: int, is_unmoved: Callable[[], bool]) -> bool:
         """Makes a file the current one, if `is_unmoved` confirms that no rotation has given its name to another."""
@@ -154,17 +164,11 @@ class LogReader:
                 files[number] = _numbered(self.path, number).stat()
         return files
 
-    def _inodes(self) -> dict[int, int]:
-        return {number: status.st_ino for number, status in self._list().items()}
-
     def _inode(self, number: int) -> int | None:
         try:
             return _numbered(self.path, number).stat().st_ino
         except FileNotFoundError:
             return None
 
-    def _current_inode(self) -> int | None:
-        return os.fstat(self._handle.fileno()).st_ino if self._handle else None
-
     def _is_current(self, number: int) -> bool:
-        return self._handle is not None and self._inode(number) == self._current_inode()
+        return self._handle is not None and self._inode(number) == os.fstat(self._handle.fileno()).st_ino
