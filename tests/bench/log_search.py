@@ -1,6 +1,6 @@
 """Compares `orch logs --grep` with `grep -F` on the same files, and watches the node's memory and health checks.
 
-    python tests/bench/log_search.py [--megabytes 1000] [--rounds 5]
+    python tests/bench/log_search.py [--megabytes 1000] [--rounds 3]
 
 The logs of four tasks are filled with access lines, JSON lines, stack traces and a few lines of 40 kB. They are in the
 page cache, which favours grep. Both commands write to a pipe, and orch's time includes the start of the command.
@@ -155,7 +155,7 @@ def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=1000)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     with bench_playground() as playground, ThreadPoolExecutor(8) as callers:
         playground.deploy("bench", STACK)
