@@ -117,7 +117,7 @@ def _other_users(reader: StoreReader, stack_id: str) -> VolumePatterns[str]:
     """Describes who outside a stack needs each volume, whether or not they have a task now."""
     services = [each for each in reader.all(Service) if not stack_id or each.stack_id != stack_id]
     stacks = [each for each in reader.all(Stack) if each.id != stack_id]
-    users = {}
+    users: dict[str, str] = {}
     for spec in restorable_specs(services, stacks):
         users |= {pattern: f"a rollback of {spec.annotations.name} needs it" for pattern, _ in named_mounts(spec)}
     for service in services:
