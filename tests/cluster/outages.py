@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -22,6 +23,7 @@ from cluster.route_lab import Lab
 from cluster.shortages import HOLDS_MEMORY, nearly_full, short_of_memory
 from cluster.web_clients import Site
 from orch_network.limits import DNS_ADDRESS
+from orch_proto import defaults
 
 HOST = "shop.example.com"
 PAGE = "/cgi-bin/page"
@@ -147,7 +149,10 @@ def _power_cut(shop: Shop) -> Iterator[None]:
 
 @contextmanager
 def _certificate_expires(shop: Shop) -> Iterator[None]:
-    shop.cluster.user("deployer", "--role", "admin", "--lifetime", "1m")
+    warning_s = 75
+    lifetime_s = round(warning_s / defaults.USER_WARNING_SHARE)
+    shop.cluster.user("deployer", "--role", "admin", "--lifetime", f"{lifetime_s}s")
+    time.sleep(lifetime_s - warning_s)
     yield
     shop.cluster.user("deployer", "--role", "admin")
 

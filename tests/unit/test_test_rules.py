@@ -23,6 +23,7 @@ STOPWATCHES = {
     "cluster/autoscale_run.py": "records the time axis of a plot",
     "cluster/load.py": "reports when requests failed",
     "cluster/test_load.py": "orders failed requests and the failure of a node",
+    "cluster/test_outages.py": "an outage must be named within 90 s",
     "cluster/test_playground.py": "checks a delay that it injected",
     "cluster/web_clients.py": "reports how long requests took",
     "faults/scenario.py": "reports how long a recovery took",
