@@ -96,6 +96,7 @@ _NODE_CALLS: Final = {
     "image_transfers": "list image transfers",
     "network_examine": "examine the network",
     "ports_try": "test ports",
+    "task_examine": "examine a task",
     "routes_served": "check routes",
     "registry_check": "check a registry login",
     "task_stats": "show task statistics",

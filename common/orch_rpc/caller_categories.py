@@ -97,6 +97,7 @@ _NODE_CALLS: Final = {
     "image_resolve": Callers.DEPLOYERS,
     "volume_create": Callers.DEPLOYERS,
     "volume_prune": Callers.DEPLOYERS,
+    "task_examine": Callers.NOBODY,  # only the leader sends it
     "volume_supersede": Callers.NOBODY,  # only the leader sends it
     "volume_remove": Callers.DEPLOYERS,
     "network_examine": Callers.ADMINS,

@@ -411,6 +411,7 @@ class RouteCounts(_message.Message):
     SUCCESSES_FIELD_NUMBER: _builtins.int
     CONNECTION_ERRORS_FIELD_NUMBER: _builtins.int
     UNANSWERED_FIELD_NUMBER: _builtins.int
+    BROKEN_RESPONSES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     host: _builtins.str
     path: _builtins.str
@@ -429,6 +430,8 @@ class RouteCounts(_message.Message):
     """
     unanswered: _builtins.int
     """For a version: the requests to tasks that hang. They are not among the errors."""
+    broken_responses: _builtins.int
+    """For a version: those of the connection errors that came after a task had accepted the connection."""
     def __init__(
         self,
         *,
@@ -442,10 +445,11 @@ class RouteCounts(_message.Message):
         successes: _builtins.int | None = ...,
         connection_errors: _builtins.int = ...,
         unanswered: _builtins.int = ...,
+        broken_responses: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "successes", b"successes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "connection_errors", b"connection_errors", "errors", b"errors", "host", b"host", "in_flight", b"in_flight", "path", b"path", "requests", b"requests", "service_id", b"service_id", "spec_version", b"spec_version", "successes", b"successes", "unanswered", b"unanswered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "broken_responses", b"broken_responses", "connection_errors", b"connection_errors", "errors", b"errors", "host", b"host", "in_flight", b"in_flight", "path", b"path", "requests", b"requests", "service_id", b"service_id", "spec_version", b"spec_version", "successes", b"successes", "unanswered", b"unanswered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__successes: _TypeAlias = _typing.Literal["successes"]  # noqa: Y015
     _WhichOneofArgType__successes: _TypeAlias = _typing.Literal["_successes", b"_successes"]  # noqa: Y015

@@ -1688,11 +1688,56 @@ class NetworkExamineResult(_message.Message):
 Global___NetworkExamineResult: _TypeAlias = NetworkExamineResult  # noqa: Y015
 
 @_typing.final
-class PortsTryCall(_message.Message):
+class TaskExamineCall(_message.Message):
     """---- published ports -------------------------------------------------------------------------------
 
-    Checks whether ports can be published on a node or are in use by another program.
+    Looks for the reason why requests to a task fail. Only the leader sends it.
     """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    port: _builtins.int
+    """The port to try, or 0 for none."""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["port", b"port", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskExamineCall: _TypeAlias = TaskExamineCall  # noqa: Y015
+
+@_typing.final
+class TaskExamineResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.TaskFinding.ValueType]: ...
+    def __init__(
+        self,
+        *,
+        findings: _abc.Iterable[_types_pb2.TaskFinding.ValueType] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskExamineResult: _TypeAlias = TaskExamineResult  # noqa: Y015
+
+@_typing.final
+class PortsTryCall(_message.Message):
+    """Checks whether ports can be published on a node or are in use by another program."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1813,6 +1858,7 @@ class NodeCall(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
+    TASK_EXAMINE_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     ROUTES_SERVED_FIELD_NUMBER: _builtins.int
@@ -1851,6 +1897,8 @@ class NodeCall(_message.Message):
     @_builtins.property
     def ports_try(self) -> Global___PortsTryCall: ...
     @_builtins.property
+    def task_examine(self) -> Global___TaskExamineCall: ...
+    @_builtins.property
     def image_transfers(self) -> Global___ImageTransfersCall: ...
     @_builtins.property
     def usage(self) -> Global___UsageCall: ...
@@ -1875,15 +1923,16 @@ class NodeCall(_message.Message):
         disk_usage: Global___DiskUsageCall | None = ...,
         network_examine: Global___NetworkExamineCall | None = ...,
         ports_try: Global___PortsTryCall | None = ...,
+        task_examine: Global___TaskExamineCall | None = ...,
         image_transfers: Global___ImageTransfersCall | None = ...,
         usage: Global___UsageCall | None = ...,
         routes_served: Global___RoutesServedCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove", "volume_supersede", b"volume_supersede"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage", "routes_served"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_supersede", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -1908,6 +1957,7 @@ class NodeCallResult(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
+    TASK_EXAMINE_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     ROUTES_SERVED_FIELD_NUMBER: _builtins.int
@@ -1945,6 +1995,8 @@ class NodeCallResult(_message.Message):
     @_builtins.property
     def ports_try(self) -> Global___PortsTryResult: ...
     @_builtins.property
+    def task_examine(self) -> Global___TaskExamineResult: ...
+    @_builtins.property
     def image_transfers(self) -> Global___ImageTransfersResult: ...
     @_builtins.property
     def usage(self) -> Global___UsageResult: ...
@@ -1966,15 +2018,16 @@ class NodeCallResult(_message.Message):
         disk_usage: Global___DiskUsageResult | None = ...,
         network_examine: Global___NetworkExamineResult | None = ...,
         ports_try: Global___PortsTryResult | None = ...,
+        task_examine: Global___TaskExamineResult | None = ...,
         image_transfers: Global___ImageTransfersResult | None = ...,
         usage: Global___UsageResult | None = ...,
         routes_served: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers", "usage", "routes_served"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -486,6 +486,36 @@ DEPENDENCY_CONDITION_HEALTHY: DependencyCondition.ValueType  # 2
 DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY: DependencyCondition.ValueType  # 3
 Global___DependencyCondition: _TypeAlias = DependencyCondition  # noqa: Y015
 
+class _TaskFinding:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TaskFindingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskFinding.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TASK_FINDING_UNSPECIFIED: _TaskFinding.ValueType  # 0
+    TASK_FINDING_PAUSED: _TaskFinding.ValueType  # 1
+    TASK_FINDING_NOT_LISTENING: _TaskFinding.ValueType  # 2
+    TASK_FINDING_ONLY_LOOPBACK: _TaskFinding.ValueType  # 3
+    TASK_FINDING_ACCEPTS_LOCALLY: _TaskFinding.ValueType  # 4
+    """Its port accepts connections from inside. This is stored only if the proxy of another node cannot connect."""
+    TASK_FINDING_NO_DNS: _TaskFinding.ValueType  # 5
+    TASK_FINDING_THROTTLED: _TaskFinding.ValueType  # 6
+    """It spends most of its time waiting at its CPU limit."""
+
+class TaskFinding(_TaskFinding, metaclass=_TaskFindingEnumTypeWrapper):
+    """What the examination of a task has shown."""
+
+TASK_FINDING_UNSPECIFIED: TaskFinding.ValueType  # 0
+TASK_FINDING_PAUSED: TaskFinding.ValueType  # 1
+TASK_FINDING_NOT_LISTENING: TaskFinding.ValueType  # 2
+TASK_FINDING_ONLY_LOOPBACK: TaskFinding.ValueType  # 3
+TASK_FINDING_ACCEPTS_LOCALLY: TaskFinding.ValueType  # 4
+"""Its port accepts connections from inside. This is stored only if the proxy of another node cannot connect."""
+TASK_FINDING_NO_DNS: TaskFinding.ValueType  # 5
+TASK_FINDING_THROTTLED: TaskFinding.ValueType  # 6
+"""It spends most of its time waiting at its CPU limit."""
+Global___TaskFinding: _TypeAlias = TaskFinding  # noqa: Y015
+
 @_typing.final
 class Meta(_message.Message):
     """---- identity and versions -------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentSet, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeListResult
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
-from orch_proto.types_pb2 import Platform, Resources, TaskState, TaskStatus
+from orch_proto.types_pb2 import Platform, Resources, TaskFinding, TaskState, TaskStatus
 from orch_proto.version import VERSION
 from orch_rpc.errors import OrchError
 
@@ -79,6 +79,9 @@ class SimulatedAgent:
         )
         #: The programs that listen on the node, by port.
         self.port_holders: dict[int, str] = {}
+        #: What an examination finds in any task, and how many there have been.
+        self.findings: list[TaskFinding.ValueType] = []
+        self.examinations = 0
         self._rng = rng
         self._local: dict[str, _Local] = {}
         self._pods = PodLinks()
@@ -170,6 +173,9 @@ class SimulatedAgent:
             note = call.volume_supersede
             volume = next(v for v in self.volumes.volumes if v.name == note.name)
             volume.superseded_below, volume.is_kept = note.below, note.is_kept
+        elif call.HasField("task_examine"):
+            self.examinations += 1
+            response.task_examine.findings.extend(self.findings)
         elif call.HasField("ports_try"):
             for port in call.ports_try.ports:
                 response.ports_try.trials.add(holder=self.port_holders.get(port.published_port, ""))

@@ -11,6 +11,7 @@ from orch_manager.api.object_checks import has_same_settings
 from orch_manager.notifications.decisions import Timers, decide
 from orch_model.status.diagnosis import known_route_problems
 from orch_model.status.problem import Severity
+from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import NotificationRecord
 from simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
 from simulation.idle_rig import PERIOD_S, ROUTE, Routed, simulate
@@ -195,5 +196,58 @@ def test_a_new_task_in_the_stack_may_be_the_repair() -> None:
         await cluster.scale("shop_web", 5)
         await asyncio.sleep(10)
         assert not problems(cluster)
+
+    simulate(scenario)
+
+
+def find(cluster: Routed, *findings: types.TaskFinding.ValueType) -> None:
+    for agent in cluster.agents:
+        agent.findings = list(findings)
+
+
+def test_tasks_are_examined_only_during_a_verdict() -> None:
+    """A finding is written once, survives an election, and goes when the tasks no longer show it."""
+
+    async def scenario(cluster: Routed) -> None:
+        find(cluster, types.TASK_FINDING_NO_DNS, types.TASK_FINDING_ACCEPTS_LOCALLY)
+        visit(cluster, 10, 10)
+        await stays_well(cluster, 25)
+        assert not any(agent.examinations for agent in cluster.agents)
+        await asyncio.sleep(30)
+        assert "DNS does not respond" in problems(cluster)[KEY].cause
+        version = cluster.web.meta.version_index
+        await cluster.stop()
+        await cluster.start()
+        await asyncio.sleep(90)
+        assert cluster.web.meta.version_index == version
+        find(cluster)
+        await asyncio.sleep(35)
+        assert "DNS" not in problems(cluster)[KEY].cause
+        visit(cluster, 10)
+        await asyncio.sleep(30)
+        before = [agent.examinations for agent in cluster.agents]
+        await stays_well(cluster, 60)
+        assert [agent.examinations for agent in cluster.agents] == before
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("case", ["cut off", "broken responses", "some succeed", "also locally", "listens again"])
+def test_the_network_is_blamed_only_if_nothing_else_fits(case: str) -> None:
+    """In each case, the tasks accept connections from inside."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.apply(shop(ROUTE))
+        requests, broken = (12 if case == "some succeed" else 10), (10 if case == "broken responses" else 0)
+        for node_id in list(cluster.counts) if case == "also locally" else ["node1"]:
+            visit(cluster, requests, 10, node_id, connection_errors=10, broken_responses=broken)
+        if case == "listens again":
+            find(cluster, types.TASK_FINDING_NOT_LISTENING)
+            await asyncio.sleep(60)
+            assert problems(cluster)[KEY].cause.startswith("nothing listens on port 80")
+            visit(cluster, 0)
+        find(cluster, types.TASK_FINDING_ACCEPTS_LOCALLY)
+        await asyncio.sleep(70)
+        assert ("network" in problems(cluster)[KEY].cause) == (case == "cut off")
 
     simulate(scenario)

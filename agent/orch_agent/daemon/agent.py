@@ -23,6 +23,7 @@ from orch_agent.containers.service import ContainerCalls
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.doctor.network_check import NetworkDoctor
+from orch_agent.doctor.task_check import TaskDoctor
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.task_sockets import TaskSockets
@@ -386,6 +387,7 @@ class Agent:
             stats=self._stats,
             usage=self._usage,
             doctor=self._doctor,
+            task_doctor=TaskDoctor(self._assigned_objects, self._stats, self._options.namespaces_dir),
             network=self._network_link,
             ingress=self._ingress,
             containers=self._containers,

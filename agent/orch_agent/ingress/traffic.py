@@ -101,6 +101,7 @@ class TrafficCounter:
                 counts.successes = min(series.results["successes"], MAX_UINT32)
                 counts.connection_errors = min(series.results["connection_errors"], MAX_UINT32)
                 counts.unanswered = min(series.results["unanswered"], MAX_UINT32)
+                counts.broken_responses = min(series.results["broken_responses"], MAX_UINT32)
                 series.results.clear()
                 report.counts.append(counts)
                 series.reported_requests = series.requests
@@ -191,6 +192,7 @@ class TrafficCounter:
             series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"])
             series.results["successes"] += sum(increase[f"hrsp_{code}"] for code in _CODES if code != "5xx")
             series.results["connection_errors"] += increase["econ"] + increase["eresp"]
+            series.results["broken_responses"] += increase["eresp"]
             # A task's own status above 599 is in the same counter of the route.
             if whole := self._series.get((sample.route, 0)):
                 whole.results -= Counter(connection_errors=increase["hrsp_other"])

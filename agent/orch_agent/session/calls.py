@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from orch_agent.client_threads import run_for_client
 from orch_agent.doctor.network_check import NetworkDoctor
+from orch_agent.doctor.task_check import TaskDoctor
 from orch_agent.errors import AgentError, RelayFailed
 from orch_agent.ingress.service import Ingress
 from orch_agent.network.port_conflicts import try_ports
@@ -53,6 +54,7 @@ class NodeCallHandler:
     stats: StatsReader
     usage: UsageRecorder
     doctor: NetworkDoctor
+    task_doctor: TaskDoctor
     network: PacketLink
     ingress: Ingress
     containers: KeptContainers
@@ -77,6 +79,8 @@ class NodeCallHandler:
                 result.task_stats.CopyFrom(calls.TaskStatsResult(stats=stats))
             case "network_examine":
                 result.network_examine.CopyFrom(await self.doctor.run_step(call.network_examine))
+            case "task_examine":
+                result.task_examine.CopyFrom(await self.task_doctor.examine(call.task_examine))
             case "image_transfers":
                 result.image_transfers.CopyFrom(self.images.transfers())
             case "routes_served":

@@ -22,6 +22,7 @@ from orch_runtime.errors import SHORTAGES
 _namespaces: Final = cache(Namespaces)
 _KIND: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 _RETRY_S: Final = 0.05
+LOOPBACK: Final = ("127.0.0.1", "::1")
 
 
 def _open_socket(namespace: str | None, family: int) -> socket.socket:
@@ -53,8 +54,13 @@ async def connect_inside(namespace: str | None, addresses: Iterable[str], port: 
     Raises:
         OSError: a shortage, or the error of the first address. Usually nothing listens, or the namespace is gone.
     """
+    return await connect_to_first(namespace, (*LOOPBACK, *addresses), port)
+
+
+async def connect_to_first(namespace: str | None, addresses: Iterable[str], port: int) -> socket.socket:
+    """Works like `connect_inside`, but tries only these addresses."""
     errors = []
-    for address in ("127.0.0.1", "::1", *addresses):
+    for address in addresses:
         try:
             with ExitStack() as cleanup:
                 connection = _open_socket(namespace, socket.AF_INET6 if ":" in address else socket.AF_INET)

@@ -20,7 +20,7 @@ from orch_model.status.problem import (
     expiry,
     sentence,
 )
-from orch_model.status.request_problems import request_problems
+from orch_model.status.request_problems import link_starved_checks, request_problems
 from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import FAULT_ADVICE
@@ -79,7 +79,8 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         if problem := _node_problem(snapshot, node, is_lost_manager=node_id in lost):
             nodes[node_id] = problem
     settled.nodes = snapshot.nodes.keys() - nodes.keys()
-    services = service_problems(snapshot, nodes, settled.services)
+    services = link_starved_checks(snapshot, service_problems(snapshot, nodes, settled.services))
+    shortages = list(shortage_problems(snapshot))
     found = [
         *_managers(snapshot, nodes),
         *_etcd(snapshot),
@@ -87,11 +88,11 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *user_problems(snapshot),
         *backup_problems(snapshot),
         *nodes.values(),
-        *shortage_problems(snapshot),
+        *shortages,
         *_certificates(snapshot, nodes),
         *services,
         *route_problems(snapshot),
-        *request_problems(snapshot, [*services, *nodes.values()]),
+        *request_problems(snapshot, [*services, *shortages, *nodes.values()]),
         *_deploys(snapshot, services),
         *_faults(snapshot),
         *_ignored_devices(snapshot),

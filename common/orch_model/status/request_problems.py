@@ -7,7 +7,8 @@ be taken for the cause.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from shlex import quote
 from typing import Final
 
@@ -16,10 +17,23 @@ from orch_model.services.pods import partner_of
 from orch_model.services.releases import ROLLBACK_STATES, fails_requests
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
+from orch_model.status.request_causes import (
+    IN_PROGRAM,
+    Reason,
+    absent_dependency,
+    examined_reason,
+    is_scaled_to_zero,
+    scale_up_command,
+)
+from orch_model.status.shortage_problems import full_disks
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import FailingRoute, Service
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_proto.types_pb2 import (
+    MOUNT_TYPE_VOLUME,
+    TASK_FINDING_THROTTLED,
+    TASK_STATE_RUNNING,
+)
 from orch_support.text import first_few
 
 _NAMED_ROUTES: Final = 3
@@ -51,25 +65,26 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
     by_stack: dict[str, list[ClusterProblem]] = {}
     for problem in others:
         by_stack.setdefault(problem.stack, []).append(problem)
-    keys = {problem.key for problem in others}
+    by_key = {problem.key: problem for problem in others}
     for service in snapshot.services.values():
         if not service.failing_routes or service.pending_delete:
             continue
         name, stack = service.spec.annotations.name, snapshot.stack_name(service)
-        worst = max(service.failing_routes, key=lambda route: route.error_percent)
+        worst = _worst(service)
         rest = [route.host + route.path for route in service.failing_routes if route != worst]
         summary = f"fails {_share(worst)} to {worst.host}{worst.path}"
         if rest:
             summary += f", and requests to {first_few(rest, _NAMED_ROUTES)}"
-        cause, advice, command = _diagnose(snapshot, service, worst)
+        cause, advice, command = _deeper_reason(snapshot, service, worst) or _diagnose(snapshot, service, worst)
         repair = None
         if _follows_release(service, worst):
             advice += f" It began after an update, which `orch service rollback {quote(name)}` undoes."
             repair = Repair(RepairKind.ROLL_BACK_SERVICE, name)
         is_critical = worst.error_percent >= defaults.ROUTE_CRITICAL_PERCENT and not is_stopped(service)
         causes = _possible_causes(snapshot, service, worst, by_stack.get(stack, ()))
+        key = f"service/{name}/requests"
         yield ClusterProblem(
-            f"service/{name}/requests",
+            key,
             Severity.CRITICAL if is_critical else Severity.WARNING,
             "service",
             name,
@@ -78,10 +93,58 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
             advice,
             command,
             since_unix_ms=min(route.since_unix_ms for route in service.failing_routes),
-            caused_by=next((key for key in causes if key in keys), ""),
+            caused_by=next((each for each in causes if each in by_key and not _follows(each, key, by_key)), ""),
             stack=stack,
             repair=repair,
         )
+
+
+def link_starved_checks(snapshot: Snapshot, problems: Sequence[ClusterProblem]) -> list[ClusterProblem]:
+    """Makes the failed health checks of a throttled service follow from its requests, whose problem names the limit."""
+    causes = {}
+    for service in snapshot.services.values():
+        if service.failing_routes and not service.pending_delete and _worst(service).finding == TASK_FINDING_THROTTLED:
+            name = service.spec.annotations.name
+            causes[f"service/{name}/health"] = f"service/{name}/requests"
+    return [replace(each, caused_by=causes[each.key]) if each.key in causes else each for each in problems]
+
+
+def _worst(service: Service) -> FailingRoute:
+    return max(service.failing_routes, key=lambda route: route.error_percent)
+
+
+def _follows(key: str, cause: str, problems: Mapping[str, ClusterProblem]) -> bool:
+    """Returns whether one problem is a consequence of another, however remote."""
+    seen = set()
+    while key in problems and key not in seen:
+        seen.add(key)
+        key = problems[key].caused_by
+    return key == cause
+
+
+def _deeper_reason(snapshot: Snapshot, service: Service, route: FailingRoute) -> Reason | None:
+    """Returns what is known beyond the symptom."""
+    if _is_due_to_node(route) or not desired_tasks(service):
+        return None
+    symptom = _cause(route)
+    if route.cause in IN_PROGRAM and (reason := absent_dependency(snapshot, service, symptom)):
+        return reason
+    if disk := _full_disk(snapshot, service, route):
+        return Reason(f"{symptom}, probably because {disk.name} {disk.summary}", disk.advice, disk.command)
+    return examined_reason(snapshot, service, route, symptom)
+
+
+def _full_disk(snapshot: Snapshot, service: Service, route: FailingRoute) -> ClusterProblem | None:
+    """Returns a full disk on a node that runs the service, or one that it seems to use."""
+    if route.cause not in IN_PROGRAM or route.finding:
+        return None
+    stack = snapshot.stack_name(service)
+    members = snapshot.services_by_stack[stack] if stack else [service]
+    names = {service.spec.annotations.name, *_dependencies(service, members, stack)}
+    groups = (snapshot.groups.get(each.id, {}) for each in members if each.spec.annotations.name in names)
+    used = {task.node_id for group in groups for task in group.values() if task.status.state == TASK_STATE_RUNNING}
+    nodes = (snapshot.nodes[key] for key in sorted(used) if key in snapshot.nodes and key not in snapshot.down)
+    return next((disk for node in nodes for disk in full_disks(snapshot, node)), None)
 
 
 def _diagnose(snapshot: Snapshot, service: Service, route: FailingRoute) -> tuple[str, str, str]:
@@ -97,10 +160,9 @@ def _diagnose(snapshot: Snapshot, service: Service, route: FailingRoute) -> tupl
         if is_stopped(service):
             cause += ", because it is stopped"
             advice = f"`{start_command(service)}` starts it."
-        elif service.spec.mode.HasField("replicated") and not desired_tasks(service) and not service.idle_since_unix_ms:
+        elif is_scaled_to_zero(service):
             cause += ", because it is scaled to 0"
-            scaled = quote(partner_of(service.spec.task) or service.spec.annotations.name)
-            advice = f"Run `orch service scale {scaled}=1`, or remove the route."
+            advice = f"Run `{scale_up_command(service)}`, or remove the route."
         return cause, advice, f"orch explain {name}"
     if route.cause == FailingRoute.CAUSE_CONNECTION:
         advice = (
@@ -143,6 +205,10 @@ def _possible_causes(
     if stack and route.cause != FailingRoute.CAUSE_NO_TASK:
         members = [each for each in snapshot.services_by_stack[stack] if not is_job(each)]
         yield from _broken_dependencies(service, route, members, of_stack)
+    # A disk that has been filling for days was announced as a warning then. The outage is news.
+    disk = _full_disk(snapshot, service, route)
+    if disk and _is_related(disk.since_unix_ms, route):
+        yield disk.key
     lost = {key for key, node in snapshot.down.items() if _is_related(node.status.since_unix_ms, route)}
     if lost:
         used = {task.node_id for member in members for task in snapshot.groups.get(member.id, {}).values()}

@@ -53,6 +53,7 @@ _WORDINGS: Final = {
         "orch node inspect {node}",
     ),
 }
+_FULL_PERCENT: Final = 99.5
 _NAMED_KINDS: Final = ("volume", "service", "container")
 
 
@@ -69,6 +70,15 @@ def blocking_shortage(node: Node) -> str:
     """Returns the key of the shortage that explains why a node cannot start tasks, or an empty string."""
     disks = (each for each in node.description.shortages if each.blocks_tasks)
     return next((_key(node, each.capacity) for each in disks if each.capacity.resource in RESOURCES), "")
+
+
+def full_disks(snapshot: Snapshot, node: Node) -> Iterator[ClusterProblem]:
+    """Yields those shortages of a node that are bad enough for writes to fail."""
+    for shortage in node.description.shortages:
+        capacity = shortage.capacity
+        is_disk = capacity.resource in RESOURCES and capacity.resource != "memory"
+        if is_disk and (shortage.blocks_tasks or used_percent(capacity) >= _FULL_PERCENT):
+            yield _problem(node, snapshot.node_name(node.id), shortage)
 
 
 def _key(node: Node, capacity: Capacity) -> str:

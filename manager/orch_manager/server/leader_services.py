@@ -17,9 +17,11 @@ from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.control_loops.orchestrator.autoscaler import Autoscaler
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.orchestrator.scale_to_zero import IdleScaler
+from orch_manager.control_loops.route_health.examiner import TaskExaminer
 from orch_manager.control_loops.route_health.loop import RouteJudge
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
+from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
@@ -111,6 +113,7 @@ class LeaderServices:
             return round((self._clock.monotonic_s() - started_s) * 1000)
 
         requests = RequestJudge(self._registry.traffic, self._clock, lambda: self._registry.liveness.period_ms)
+        examiner = TaskExaminer(NodeCallClient(self._registry).ask)
         loops = (
             TimestampCorrector(self._clock),
             IdleScaler(self._registry.traffic, self._clock),
@@ -124,7 +127,9 @@ class LeaderServices:
                 silence_s=lambda node_id: self._registry.liveness.silence_s(node_id, self._clock.monotonic_s()),
             ),
             EntranceMover(leader_for_ms),
-            RouteJudge(self._registry.traffic.results, self._clock, lambda: self._registry.liveness.period_ms),
+            RouteJudge(
+                self._registry.traffic.results, examiner.submit, self._clock, lambda: self._registry.liveness.period_ms
+            ),
             StackOutcomeRecorder(),
             Allocator(),
             Scheduler(self._metrics.scheduled),
@@ -153,6 +158,7 @@ class LeaderServices:
             async with TaskGroup() as group:
                 group.create_task(self._registry.run(), name="dispatcher")
                 group.create_task(runner.run(), name="control-loops")
+                group.create_task(examiner.run(), name="task-examiner")
                 group.create_task(transitions.run(self._store, faults), name="transitions")
                 group.create_task(transitions.audit_rejections(self._store, faults), name="rejections")
                 for name, service in self._extra_services.items():

@@ -21,6 +21,8 @@ class Results:
 
     successes_by_node: Counter[str] = field(default_factory=Counter)
     errors_by_node: Counter[str] = field(default_factory=Counter)
+    #: The errors of requests for which no task accepted a connection.
+    unconnected_by_node: Counter[str] = field(default_factory=Counter)
     errors_by_cause: Counter[FailingRoute.Cause.ValueType] = field(default_factory=Counter)
     #: The highest and the lowest version are enough to tell a candidate from the stable one.
     failing_versions: set[int] = field(default_factory=set)
@@ -54,6 +56,7 @@ def combined(periods: Iterable[Results]) -> Results:
 def _add(total: Results, more: Results) -> None:
     total.successes_by_node.update(more.successes_by_node)
     total.errors_by_node.update(more.errors_by_node)
+    total.unconnected_by_node.update(more.unconnected_by_node)
     total.errors_by_cause.update(more.errors_by_cause)
     total.is_holding |= more.is_holding
     if versions := total.failing_versions | more.failing_versions:
@@ -116,5 +119,7 @@ def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -
     causes[FailingRoute.CAUSE_CONNECTION] += sum(each.connection_errors for each in of_route)
     others = sum(each.errors for each in of_route) - sum(each.errors for each in of_tasks)
     causes[FailingRoute.CAUSE_CONNECTION if of_tasks else FailingRoute.CAUSE_NO_TASK] += max(0, others)
+    broken = sum(each.broken_responses for each in of_tasks)
+    results.unconnected_by_node[node_id] = max(0, causes[FailingRoute.CAUSE_CONNECTION] - broken)
     results.errors_by_node[node_id] = results.errors
     return results

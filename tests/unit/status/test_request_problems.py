@@ -11,9 +11,10 @@ from orch_model.status.backup_problems import BROKEN_TARGET
 from orch_model.status.explanation import explain
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.problems import find_problems
-from orch_model.status.request_problems import request_problems
+from orch_model.status.request_problems import link_starved_checks, request_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, FailingRoute, Service, Stack
+from orch_proto.types_pb2 import TASK_FINDING_THROTTLED
 from unit.status.snapshots import MINUTE, NOW, healthy
 
 
@@ -78,3 +79,39 @@ def test_the_explanation_of_a_stack_has_the_problems_of_its_status() -> None:
         "service/shop_web/requests",
         BROKEN_TARGET,
     ]
+
+
+@pytest.mark.parametrize("state", ["is scaled to 0", "was removed", "idle", "optional"])
+def test_a_dependency_that_is_not_there_is_named(state: str) -> None:
+    """One that is idle or optional may well be absent."""
+    snapshot = failing()
+    snapshot.services["s"].spec.depends_on[0].required = state != "optional"
+    snapshot.services["api"].spec.mode.replicated.replicas = 0
+    snapshot.services["api"].idle_since_unix_ms = NOW if state == "idle" else 0
+    if state == "was removed":
+        snapshot = replace(snapshot, services={"s": snapshot.services["s"]})
+    (problem,) = request_problems(snapshot)
+    assert problem.cause.endswith("or above" if state in ("idle", "optional") else f"shop_api {state}")
+
+
+@pytest.mark.parametrize(("free", "minutes"), [(0, 1), (0, 600), (7, 1)])
+def test_errors_follow_from_a_full_disk(free: int, minutes: int) -> None:
+    """A disk with room explains nothing, and an old warning must not swallow the notification."""
+    snapshot = failing()
+    node = snapshot.nodes[next(iter(snapshot.tasks.values())).node_id]
+    capacity = {"resource": "space", "path": "/var", "used": 100 - free, "free": free}
+    node.description.shortages.add(capacity=capacity, since_unix_ms=NOW - minutes * MINUTE)
+    problem = find_problems(snapshot)[0]
+    assert ("disk" in problem.cause) == (not free)
+    assert problem.caused_by == (f"node/{node.id}/space/var" if (free, minutes) == (0, 1) else "")
+
+
+def test_the_health_check_of_a_starved_service_is_the_same_story() -> None:
+    """So is the update that it pauses."""
+    snapshot = failing()
+    snapshot.services["s"].failing_routes[0].finding = TASK_FINDING_THROTTLED
+    health = ClusterProblem("service/shop_web/health", Severity.CRITICAL, "service", "shop_web", "", "", stack="shop")
+    update = replace(health, key="service/shop_web/update", caused_by=health.key)
+    others = link_starved_checks(snapshot, [health, update])
+    (problem,) = request_problems(snapshot, others)
+    assert ("CPU limit" in problem.cause, problem.caused_by, others[0].caused_by) == (True, "", problem.key)

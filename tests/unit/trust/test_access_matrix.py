@@ -37,7 +37,9 @@ EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),
     **dict.fromkeys(FOR_DEPLOYERS, Callers.DEPLOYERS),
     **dict.fromkeys(FOR_ADMINS, Callers.ADMINS),
-    **dict.fromkeys(("logs", "volume_read", "volume_write", "volume_supersede", "backup"), Callers.NOBODY),
+    **dict.fromkeys(
+        ("logs", "volume_read", "volume_write", "volume_supersede", "task_examine", "backup"), Callers.NOBODY
+    ),
 }
 
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 
 from orch_manager.clock import Clock
+from orch_manager.control_loops.route_health.inquiry import Conclusion, Inquiry, Probe
 from orch_manager.control_loops.route_health.rule import Incident, is_bad
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
@@ -27,12 +28,16 @@ class RouteJudge:
 
     Args:
         results: what the ingress nodes have reported.
+        examine: starts the examination of a task.
         clock: the time source.
         period_ms: returns the time between two reports of a node.
     """
 
-    def __init__(self, results: ResultTable, clock: Clock, period_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, results: ResultTable, examine: Callable[[Probe], None], clock: Clock, period_ms: Callable[[], int]
+    ) -> None:
         self._results = results
+        self._examine = examine
         self._clock = clock
         self._period_ms = period_ms
         #: By service ID. A service stays until its stored verdicts are gone too.
@@ -45,10 +50,12 @@ class RouteJudge:
 
     def reset(self, reader: StoreReader) -> None:
         """Takes over the stored verdicts. The incidents stay, because a step may only have been undone."""
+        now_s = self._clock.monotonic_s()
         for service in reader.all(Service):
             for verdict in service.failing_routes:
                 route = Route(host=verdict.host, path=verdict.path, port=verdict.port)
-                incident = Incident(route, verdict.since_unix_ms, self._clock.monotonic_s(), verdict)
+                inquiry = Inquiry(Conclusion(verdict.finding, verdict.finding_node_id), now_s)
+                incident = Incident(route, verdict.since_unix_ms, now_s, verdict, inquiry)
                 self._incidents.setdefault(service.id, {}).setdefault((route.host, route.path), incident)
         self._dirty = set(self._incidents)
 
@@ -75,6 +82,7 @@ class RouteJudge:
             for service_id in taken.keys() | self._incidents.keys():
                 if service := transaction.get(Service, service_id):
                     attempt(service, self._record, service, taken.get(service_id, {}), transaction.now_unix_ms)
+                    attempt(service, self._inquire, transaction, service)
         self._note_repairs(transaction)
         for service_id in sorted(self._dirty):
             if not transaction.has_room():
@@ -103,6 +111,15 @@ class RouteJudge:
             if incident.is_over(now_s):
                 del incidents[key]
         self._dirty.add(service.id)
+
+    def _inquire(self, reader: StoreReader, service: Service) -> None:
+        now_s = self._clock.monotonic_s()
+        for incident in self._incidents.get(service.id, {}).values():
+            incident.collect_findings(now_s)
+            if incident.verdict is not None and incident.inquiry.is_due(now_s):
+                serving = filter(task_states.is_serving, reader.find(Task, service_id=service.id))
+                for probe in incident.inquiry.begin(service, incident.verdict, serving):
+                    self._examine(probe)
 
     def _note_repairs(self, reader: StoreReader) -> None:
         """Any new task in the stack may be the repair, such as that of its database. Waking up repairs nothing."""

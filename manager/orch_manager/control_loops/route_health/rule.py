@@ -6,14 +6,16 @@
 from __future__ import annotations
 
 import math
+from copy import copy
 from dataclasses import dataclass, field
 from typing import Final
 
+from orch_manager.control_loops.route_health.inquiry import Inquiry
 from orch_manager.state.route_results import Results, combined
 from orch_model.status.alarm import Alarm
 from orch_proto import defaults
 from orch_proto.objects_pb2 import FailingRoute
-from orch_proto.types_pb2 import Route
+from orch_proto.types_pb2 import TASK_FINDING_THROTTLED, Route
 
 _DURATION_S: Final = defaults.ROUTE_FAILING_MS / 1000
 #: The figures come from the last few periods. A quiet route needs more of them to have enough errors.
@@ -37,6 +39,7 @@ class Incident:
     #: The monotonic time of the last period with too many errors.
     last_bad_s: float
     verdict: FailingRoute | None = None
+    inquiry: Inquiry = field(default_factory=Inquiry)
     _alarm: Alarm = field(default_factory=Alarm)
     _decided_s: float = -math.inf
     #: The last periods with requests, oldest first.
@@ -70,9 +73,18 @@ class Incident:
             self.verdict = self._new_verdict()
             self._decided_s = now_s
 
+    def collect_findings(self, now_s: float) -> None:
+        """Adds what the examinations have shown to the verdict."""
+        # After an election, the stored finding stands until there are errors to compare the answers with.
+        if self.verdict is None or not self._evidence.errors:
+            return
+        self.inquiry.collect(self.verdict, _cut_off_nodes(self._evidence), self.last_bad_s, now_s)
+        self.verdict = copy(self.verdict)  # it may be part of a stored service
+        self.verdict.finding, self.verdict.finding_node_id = self.inquiry.conclusion
+
     def note_repair(self) -> None:
         """Lets a verdict end without successes, because something has happened that may have removed its cause."""
-        if self.verdict is not None:
+        if self.verdict is not None and not self._outlasts_tasks():
             self._periods_since_repair = 0
 
     def is_over(self, now_s: float) -> bool:
@@ -95,8 +107,12 @@ class Incident:
         else:
             cause, versions = _main_cause(self._evidence), self._evidence.failing_versions
         if cause == FailingRoute.CAUSE_NO_TASK:
-            return has_new_task
+            return has_new_task and not self._outlasts_tasks()
         return bool(versions) and versions.isdisjoint(serving_versions)
+
+    def _outlasts_tasks(self) -> bool:
+        """The replacement of a starved task has the same limit."""
+        return self.inquiry.conclusion.finding == TASK_FINDING_THROTTLED
 
     def _keep(self, results: Results) -> None:
         periods = self._periods = [*self._periods, results][-_MOST_PERIODS:]
@@ -142,3 +158,12 @@ def _only_failing_node(results: Results) -> str:
     expected_elsewhere = (results.successes - successes) * errors / (errors + successes)
     is_alone = errors > successes and errors >= 0.95 * results.errors
     return node_id if is_alone and expected_elsewhere >= defaults.ROUTE_FAILING_ERRORS else ""
+
+
+def _cut_off_nodes(results: Results) -> set[str]:
+    """Returns the IDs of the nodes whose proxies connect to no task at all."""
+    return {
+        node_id
+        for node_id, count in results.unconnected_by_node.items()
+        if count > 0.9 * results.errors_by_node[node_id] and not results.successes_by_node[node_id]
+    }

@@ -1,0 +1,117 @@
+"""Words what lies behind the errors of a route: a finding in one of its tasks, or a dependency that is not there."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from shlex import quote
+from typing import Final, NamedTuple
+
+from orch_model.services.modes import desired_tasks, is_stopped
+from orch_model.services.pods import partner_of
+from orch_model.status.snapshot import Snapshot
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import FailingRoute, Service
+
+#: The symptoms of a program that gets its requests, and lacks something to answer them.
+IN_PROGRAM: Final = (FailingRoute.CAUSE_ERROR_STATUS, FailingRoute.CAUSE_NO_ANSWER)
+_CONNECTION: Final = FailingRoute.CAUSE_CONNECTION
+
+
+class Reason(NamedTuple):
+    """The texts of a `ClusterProblem`."""
+
+    cause: str
+    advice: str
+    command: str
+
+
+class Meaning(NamedTuple):
+    """The symptoms that a finding accounts for, and the templates of its `Reason`."""
+
+    explains: Collection[FailingRoute.Cause.ValueType]
+    cause: str
+    advice: str
+    command: str
+
+
+#: The most conclusive first.
+FINDINGS: Final = {
+    types.TASK_FINDING_PAUSED: Meaning(
+        (_CONNECTION, FailingRoute.CAUSE_NO_ANSWER),
+        "its task on {node} is paused",
+        "Resume it with `docker unpause`, or replace it with `orch service restart {name}`.",
+        "orch service ps {name}",
+    ),
+    types.TASK_FINDING_ONLY_LOOPBACK: Meaning(
+        (_CONNECTION,),
+        "its task on {node} listens on port {port} only at localhost",
+        "Make its program listen on 0.0.0.0 instead of 127.0.0.1, and deploy it again.",
+        "orch logs --tail 20 {name}",
+    ),
+    types.TASK_FINDING_NOT_LISTENING: Meaning(
+        (_CONNECTION,),
+        "nothing listens on port {port} in its task on {node}",
+        "Give the route the port of its program. If that has stopped listening, run `orch service restart {name}`.",
+        "orch logs --tail 20 {name}",
+    ),
+    types.TASK_FINDING_ACCEPTS_LOCALLY: Meaning(
+        (_CONNECTION,),
+        "the proxy cannot connect over the network to {node}, where its task accepts connections on port {port}",
+        "Check the firewalls between {node} and the other nodes, and any inside the task.",
+        "orch doctor network",
+    ),
+    types.TASK_FINDING_NO_DNS: Meaning(
+        IN_PROGRAM,
+        "{symptom}, probably because DNS does not respond in its task on {node}",
+        "`orch service restart {name}` gives it a new network. If that does not help, look at orchd's log on {node}.",
+        "orch doctor network",
+    ),
+    # A starved task also fails its health check, and then none is left for a while.
+    types.TASK_FINDING_THROTTLED: Meaning(
+        (*IN_PROGRAM, _CONNECTION, FailingRoute.CAUSE_NO_TASK),
+        "{symptom}, probably because its task on {node} is throttled at its CPU limit",
+        "Raise deploy.resources.limits.cpus in the stack file, or run `orch service update --limit-cpu CPUS {name}`.",
+        "orch stats --no-stream",
+    ),
+}
+
+
+def examined_reason(snapshot: Snapshot, service: Service, route: FailingRoute, symptom: str) -> Reason | None:
+    """Words the finding of a route, unless the symptom has changed since or its node has gone down."""
+    meaning = FINDINGS.get(route.finding)
+    if meaning is None or route.cause not in meaning.explains or route.finding_node_id in snapshot.down:
+        return None
+    name, node = quote(service.spec.annotations.name), snapshot.node_name(route.finding_node_id)
+    templates = (meaning.cause, meaning.advice, meaning.command)
+    return Reason(*(each.format(name=name, node=node, port=route.port, symptom=symptom) for each in templates))
+
+
+def absent_dependency(snapshot: Snapshot, service: Service, symptom: str) -> Reason | None:
+    """Words a required dependency that is scaled to 0 or was removed. Neither is a problem by itself."""
+    stack = snapshot.stack_name(service)
+    if not stack:
+        return None
+    members = {each.spec.annotations.name: each for each in snapshot.services_by_stack[stack]}
+    for dependency in service.spec.depends_on:
+        if not dependency.required or dependency.condition == types.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
+            continue
+        cause = f"{symptom}, probably because its dependency {dependency.service}"
+        member = members.get(dependency.service)
+        if member is not None and is_scaled_to_zero(member):
+            return Reason(f"{cause} is scaled to 0", "Give that service a replica.", scale_up_command(member))
+        # A service outside the stack may merely be hidden from this user.
+        if dependency.service.startswith(f"{stack}_") and dependency.service not in snapshot.service_names:
+            advice = "Deploy the stack file again to bring it back."
+            return Reason(f"{cause} was removed", advice, f"orch stack services {quote(stack)}")
+    return None
+
+
+def is_scaled_to_zero(service: Service) -> bool:
+    """Returns whether a service has no replicas, although it is not idle, skipped or stopped."""
+    is_resting = service.idle_since_unix_ms or service.is_skipped or is_stopped(service)
+    return service.spec.mode.HasField("replicated") and not desired_tasks(service) and not is_resting
+
+
+def scale_up_command(service: Service) -> str:
+    """Returns the command that gives a service, or its pod, one replica."""
+    return f"orch service scale {quote(partner_of(service.spec.task) or service.spec.annotations.name)}=1"
