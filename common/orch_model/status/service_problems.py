@@ -247,7 +247,9 @@ class _Check:
         exits = self._exits(task)
         if exits and (exits[0].status.state == TASK_STATE_REJECTED or _ended_as_intended(exits[0])):
             return False  # its predecessor did not crash
-        short_runs_ms = (each for each in map(uptime_ms, exits) if each < defaults.RESTART_BACKOFF_RESET_MS)
+        # How long a task lasted under other resource limits says nothing about this one.
+        comparable = [] if task.limits_version else [each for each in exits if not each.limits_version]
+        short_runs_ms = (each for each in map(uptime_ms, comparable) if each < defaults.RESTART_BACKOFF_RESET_MS)
         return up_ms < defaults.STATUS_SETTLE_MS + 2 * max(short_runs_ms, default=0)
 
     def _not_restarted(self) -> tuple[list[Task], list[Task]]:
