@@ -5,6 +5,7 @@ from __future__ import annotations
 import cProfile
 import random
 from collections.abc import Callable
+from copy import copy
 from dataclasses import replace
 from typing import Any, get_args
 
@@ -332,3 +333,18 @@ def test_a_node_from_a_backup_is_a_problem_until_it_connects() -> None:
     snapshot = healthy()
     snapshot.nodes["n1"].status.restored = True
     assert [each.summary for each in find_problems(snapshot)] == ["has not connected since the restore"]
+
+
+def test_new_limits_end_the_wait_for_the_next_crash() -> None:
+    """Otherwise a repaired service would stay a problem for twice as long as its last task had run."""
+    snapshot = healthy()
+    new = snapshot.tasks["t2"]
+    old = copy(new)
+    old.id, old.desired_state, old.status.state = "old", types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED
+    old.running_since_unix_ms = old.status.container.started_at_unix_ms = NOW - 240_000
+    old.status.timestamp_unix_ms = old.status.container.finished_at_unix_ms = NOW - 60_000
+    new.restart_count, new.status.container.started_at_unix_ms = 1, NOW - 60_000
+    snapshot = replace(snapshot, tasks={**snapshot.tasks, "old": old})
+    assert find_problems(snapshot)
+    new.limits_version = 2
+    assert not find_problems(snapshot)
