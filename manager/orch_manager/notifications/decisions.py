@@ -8,17 +8,17 @@ problem is due, those that soon would be join its message, and the same goes for
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
-from orch_model.status.problems import ClusterProblem
+from orch_model.status.problems import ClusterProblem, Severity
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Announcement, NotificationRecord
 
 #: The topics of a service that are not about whether it runs, and may last for days.
-_SEPARATE_TOPICS: Final = ("certificate", "fault", "maximum", "update")
+_SEPARATE_TOPICS: Final = ("certificate", "fault", "maximum", "requests", "update")
 _SUMMARY_CHARACTERS: Final = 120
 
 
@@ -50,14 +50,13 @@ class Decision:
 
 def decide(record: NotificationRecord, timers: Timers, problems: Sequence[ClusterProblem], now_ms: int) -> Decision:
     """Compares the present problems, worst first, with those that were announced."""
+    known = {each.key: each for each in record.open}
+    problems = list(_detach_late_outages(problems, known, now_ms))
     present = {problem.key: problem for problem in problems}
     roots = {problem.key: root_key(problem, present) for problem in problems}
-    known = {each.key: each for each in record.open}
     # A cause is as bad as its worst consequence.
     severities = {roots[each.key]: each.severity for each in sorted(problems, key=lambda each: each.severity)}
-    for problem in problems:  # what follows from an announced problem belongs to its message
-        if problem.key not in known and (root := known.get(roots[problem.key])):
-            known[problem.key] = _announcement(problem, root.severity, root.at_unix_ms, is_consequence=True)
+    _join_messages(known, present, roots)
 
     waits_ms = {}
     for problem in problems:
@@ -95,6 +94,36 @@ def decide(record: NotificationRecord, timers: Timers, problems: Sequence[Cluste
         if each.is_consequence and _is_gone(each, timers, now_ms, defaults.NOTIFY_STRAGGLER_MS):
             ended.add(key)
     return Decision(announce, clear, [each for key, each in known.items() if key not in ended], cleared, timers)
+
+
+def _detach_late_outages(
+    problems: Sequence[ClusterProblem], known: Mapping[str, Announcement], now_ms: int
+) -> Iterator[ClusterProblem]:
+    """Yields the problems. An object that fails long after its supposed cause was announced gets its own messages."""
+    present = {problem.key: problem for problem in problems}
+    mentioned = {(each.subject, each.at_unix_ms) for each in known.values()}
+    for problem in problems:
+        root = known.get(root_key(problem, present))
+        if root is None or root.is_flapping or (_subject(problem), root.at_unix_ms) in mentioned:
+            is_late = False
+        elif own := known.get(problem.key):
+            is_late = not own.is_consequence and own.at_unix_ms - root.at_unix_ms >= defaults.NOTIFY_STRAGGLER_MS
+        else:
+            is_late = problem.severity is Severity.CRITICAL and now_ms - root.at_unix_ms >= defaults.NOTIFY_STRAGGLER_MS
+        yield replace(problem, caused_by="") if is_late else problem
+
+
+def _join_messages(
+    known: dict[str, Announcement], present: Mapping[str, ClusterProblem], roots: Mapping[str, str]
+) -> None:
+    """Adds to `known` what belongs to an earlier message: a cause in the same object, and any consequence."""
+    for key in present:
+        own, cause = known.get(key), present[roots[key]]
+        if own and not own.is_consequence and cause.key not in known and _subject(cause) == own.subject:
+            known[cause.key] = _announcement(cause, own.severity, own.at_unix_ms, is_consequence=False)
+    for key, problem in present.items():
+        if key not in known and (root := known.get(roots[key])):
+            known[key] = _announcement(problem, root.severity, root.at_unix_ms, is_consequence=True)
 
 
 def _with_consequences(
@@ -135,7 +164,10 @@ def _concern(key: str) -> str:
 def _recovered(announced: Collection[str], present: Collection[str]) -> set[str]:
     """Returns the concerns that have no problem left. Those of a failed node wait until it can report them."""
     silent = tuple(f"{key}/" for key in present if key.rpartition("/")[0] == "node")
-    return {_concern(key) for key in announced if not key.startswith(silent)}.difference(map(_concern, present))
+    troubled = set(map(_concern, present))
+    # A service that runs again has not recovered while its requests fail.
+    troubled |= {key.removesuffix("/requests") for key in troubled}
+    return {_concern(key) for key in announced if not key.startswith(silent)} - troubled
 
 
 def _subject(problem: ClusterProblem) -> str:

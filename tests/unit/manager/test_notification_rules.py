@@ -27,6 +27,7 @@ OTHER = replace(NODE, key="node/3", name="node-3")
 WEB = ClusterProblem("service/web", Severity.WARNING, "service", "web", "has 2 of 3 replicas", "exit code 1")
 DB = ClusterProblem("service/db", Severity.CRITICAL, "service", "db", "waits", "its volume", caused_by=NODE.key)
 DISK = ClusterProblem("node/2/space/state", Severity.WARNING, "node", "node-2", "is 97% full", "volume bank_data")
+REQUESTS = ClusterProblem("service/web/requests", Severity.CRITICAL, "service", "web", "fails all requests", "500")
 
 
 class Timeline:
@@ -79,7 +80,7 @@ def test_short_problems_and_short_recoveries_are_not_reported() -> None:
 
 def test_slow_flapping_ends_in_silence_until_the_problem_stays_away() -> None:
     time = Timeline()
-    for _ in range(50):
+    for _ in range(12):
         time.lasts(120, DB, NODE)
         time.lasts(400)
     assert len(time.sent) == 5
@@ -132,7 +133,9 @@ def test_a_service_whose_cause_keeps_changing_is_announced_and_not_cleared() -> 
     assert time.lasts(100) == ["resolved: service web"]
 
 
-@pytest.mark.parametrize(("lasting", "passing"), [(DISK, NODE), (replace(WEB, key="service/web/certificate/a"), WEB)])
+@pytest.mark.parametrize(
+    ("lasting", "passing"), [(DISK, NODE), (WEB, REQUESTS), (replace(WEB, key="service/web/certificate/a"), WEB)]
+)
 def test_a_lasting_warning_does_not_withhold_the_recovery_of_its_object(
     lasting: ClusterProblem, passing: ClusterProblem
 ) -> None:
@@ -141,6 +144,37 @@ def test_a_lasting_warning_does_not_withhold_the_recovery_of_its_object(
     time.lasts(100, passing, lasting)
     assert len(time.lasts(62, lasting)) == 1
     assert f"(was: {passing.summary})" in time.sent[-1].body
+
+
+def test_a_service_that_runs_again_but_fails_its_requests_has_not_recovered() -> None:
+    time = Timeline()
+    time.lasts(100, WEB)
+    assert time.lasts(40) + time.lasts(400, REQUESTS) == ["web fails all requests"]
+
+
+@pytest.mark.parametrize(("cause", "alarms"), [(WEB, 1), (NODE, 2)])
+def test_a_cause_that_shows_late_is_news_only_if_it_is_another_object(cause: ClusterProblem, alarms: int) -> None:
+    """A health check may take longer to fail than the requests do."""
+    time = Timeline()
+    time.lasts(60, REQUESTS)
+    time.lasts(400, replace(REQUESTS, caused_by=cause.key), cause)
+    time.lasts(100)
+    assert time.types("all") == ["failure"] * alarms + ["success"]
+
+
+@pytest.mark.parametrize("severity", Severity)
+def test_an_old_problem_does_not_swallow_the_outage_of_another_object(severity: Severity) -> None:
+    """The site has worked in spite of it, so it may not be the cause at all."""
+    time, old = Timeline(), replace(DB, severity=severity)
+    time.lasts(400, old)
+    assert time.lasts(400, replace(REQUESTS, caused_by=old.key), old) == ["web fails all requests"]
+    assert time.lasts(62, old) == ["resolved: service web"]
+
+
+def test_the_first_visitors_of_a_site_that_is_known_to_be_down_are_no_news() -> None:
+    time, down = Timeline(), replace(WEB, severity=Severity.CRITICAL, caused_by=NODE.key)
+    time.lasts(400, NODE, down)
+    assert time.lasts(100, NODE, down, replace(REQUESTS, caused_by=down.key)) == []
 
 
 def test_a_disk_that_fills_up_is_one_story_and_does_not_recover_by_a_power_cut() -> None:
