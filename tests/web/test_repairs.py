@@ -131,7 +131,7 @@ def test_a_restore_outlasts_its_tab_and_happens_once(cluster: Playground, sign_i
         each.go("volumes")
         each.role("button", "Restore").click()
     tab.role("combobox").select_option(index=1)
-    look(tab, "restore-in-place", "will be stopped and started again", "is kept on node-3")
+    look(tab, "restore-in-place", "shop_db, shop_log will be stopped and started again", "is kept on node-3")
     for each in (tab, other):
         each.role("checkbox", "I accept this").check()
     (before,) = cluster.running("shop_db")

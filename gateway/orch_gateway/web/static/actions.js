@@ -8,6 +8,7 @@ import { CallError, stream, useCall } from "./socket.js";
 import { hasRole, isLive, named, nodes, services } from "./state.js";
 import { html, signal, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 
+const PROMOTED = "The canary replaces the earlier version.";
 const NO_TASKS = "No task is started or stopped.";
 /** For each action: its question before the name, its button, what it always means, and the role that it needs. */
 const ACTIONS = {
@@ -16,9 +17,10 @@ const ACTIONS = {
   "rollback-service": { ask: "Roll back", verb: "Roll back" },
   pause: { ask: "Pause the update of", verb: "Pause" },
   resume: { ask: "Resume the update of", verb: "Resume" },
-  "promote-canary": { ask: "Promote the canary of", verb: "Promote" },
+  "promote-canary": { ask: "Promote the canary of", verb: "Promote", ifEmpty: PROMOTED },
   "force-canary": {
     ask: "Promote the failing canary of", verb: "Promote anyway", note: "Failing requests will not stop the update.",
+    ifEmpty: PROMOTED,
   },
   "rollback-stack": { ask: "Roll back", verb: "Roll back", ifEmpty: "Nothing changes." },
   "remove-stack": {
@@ -31,7 +33,8 @@ const ACTIONS = {
   "start-stack": { ask: "Start", verb: "Start", note: "What was deployed while it was stopped is released now." },
   "restore-volume": { ask: "Restore", verb: "Restore" },
   "remove-node": {
-    ask: "Remove", verb: "Remove", note: "This cannot be undone. Its host can only join as a new node.", role: "admin",
+    ask: "Remove", verb: "Remove", role: "admin",
+    note: "Remove it only if it is gone for good. Its host would have to join as a new node.",
   },
   deploy: { ask: "Deploy", verb: "Deploy", ifEmpty: "Nothing changes." },
   drain: { ask: "Drain", verb: "Drain", note: "It gets no new tasks until it is activated.", role: "admin" },
@@ -93,6 +96,11 @@ function Preview({ action, name, plan }) {
   if (action === "remove-node") {
     const restore = (volume) => openAction({ action: "restore-volume", name: volume });
     return html`<${LostVolumes} lost=${plan.lost} onRestore=${restore} /><p class="dim">${note}</p>${warnings}`;
+  }
+  if (action === "stop-stack" || action === "start-stack") {
+    const names = plan.changes.map((change) => change.name).join(", ");
+    return html`<p>This ${action === "stop-stack" ? "stops" : "starts"} ${names || "no service"}.</p>
+      <${Plan} plan=${{ ...plan, changes: [] }} ifEmpty=${ifEmpty} /><p class="dim">${note}</p>`;
   }
   if (action === "run-job") {
     return html`<${Plan} plan=${{ ...plan, changes: [] }} /><p>A run starts now. The schedule stays as it is.</p>`;

@@ -52,12 +52,10 @@ def describe_hold(request: HoldStackRequest, what: str, transaction: Transaction
     stacks = transaction.find(Stack, name=request.name)
     before = _services(transaction, stacks[0]) if stacks else {}
     write_hold(request, what, transaction)
-    old_state, new_state = ("started", "stopped") if request.stop else ("stopped", "started")
     plan = PlanStackResponse()
     for name, service in sorted(_services(transaction, stacks[0]).items()):
         if is_stopped(service) != is_stopped(before[name]):
-            change = plan.changes.add(change=CHANGE_KIND_UPDATE, kind=OBJECT_KIND_SERVICE, id=service.id, name=name)
-            change.fields.add(path="state", old_value=old_state, new_value=new_state)
+            plan.changes.add(change=CHANGE_KIND_UPDATE, kind=OBJECT_KIND_SERVICE, id=service.id, name=name)
             live = sum(map(should_run, transaction.find(Task, service_id=service.id)))
             if request.stop and live:  # `DryRun` leaves out stopped services
                 plan.placements.add(service_name=name, stopped=live)

@@ -33,7 +33,7 @@ from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSettings, BackupSource, SavedBackup
 from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
 from orch_proto.node_pb2 import ImageTransfer, TransferredVolume, VolumeWriteCall
-from orch_proto.objects_pb2 import Node, Volume
+from orch_proto.objects_pb2 import Node, Task, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 
@@ -293,9 +293,15 @@ class RestoreDryRun(Restore):
             if await self._has_data(write.name, plan.target):
                 volume.kept_as = write.keep_as
         up = [each for each in (plan.source, plan.target) if node_is_up(self._store.get(Node, each))]
-        users = await self._read(planning.users, plan.volumes, *up)
-        self._result.stopped.extend(sorted({task.service_name for task in users if should_run(task)}))
+        self._result.stopped.extend(await self._read(_stopped_services, plan.volumes, up))
         await self._warn_about_source(plan, plan.source)
+
+
+def _stopped_services(reader: StoreReader, volumes: Sequence[str], node_ids: Sequence[str]) -> list[str]:
+    """Returns the services that use volumes on some nodes, and those whose tasks follow them in a pod."""
+    users = {task.id for task in planning.users(reader, volumes, *node_ids)}
+    live = (task for node_id in node_ids for task in reader.find(Task, node_id=node_id) if should_run(task))
+    return sorted({task.service_name for task in live if task.id in users or task.partner_task_id in users})
 
 
 def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
