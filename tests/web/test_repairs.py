@@ -155,7 +155,7 @@ def test_the_promotion_names_failed_requests_before_there_is_a_verdict(cluster: 
     wait_for(lambda: b" 500" in subprocess.run(curl, capture_output=True, check=False).stdout, "an error")
     tab = sign_in(cluster)
     tab.go("services/site_web")
-    expect(tab.role("row", re.compile("canary version")).locator("td.bad")).to_be_visible()
+    expect(tab.role("region", "Routes").locator("td[data-unit=errors]").first).to_contain_text("1 (")
     tab.role("button", "Promote").click()
     look(tab, "promote", "the canary has failed 1 of 1 request to site.localhost")
     tab.go("stacks/site")
