@@ -3102,7 +3102,7 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def expiring_users(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.User]:
-        """The first few whose last certificate is about to expire, or has just expired. Only administrators see others."""
+        """The first few whose last certificate is about to expire, or has expired. Only administrators see others."""
 
     def __init__(
         self,

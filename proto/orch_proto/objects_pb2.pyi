@@ -644,7 +644,7 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def expired_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
-        """Those whose last certificate has expired recently. They have no access, and are kept only to be reported."""
+        """Those whose last certificate has expired. They have no access, and are kept only to be reported."""
 
     @_builtins.property
     def page_sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PageSession]:

@@ -1,4 +1,4 @@
-"""Finds the users who are about to lose their access, or have just lost it."""
+"""Finds the users who are about to lose their access, or have lost it."""
 
 from __future__ import annotations
 
@@ -18,11 +18,10 @@ def last_certificate(user: User) -> UserCertificate:
     return max(user.certificates, key=lambda each: each.not_after_unix_ms, default=UserCertificate())
 
 
-def warning_period(user: User) -> range:
-    """Returns the Unix milliseconds in which a user's expiry is a problem: for as long after it as before it."""
+def warning_start_unix_ms(user: User) -> int:
+    """Returns when a user's expiry becomes a problem. It stays one until an admin renews or removes the user."""
     margin_ms = min(int(_lifetime_ms(user) * defaults.USER_WARNING_SHARE), defaults.USER_WARNING_MAX_MS)
-    expiry_ms = last_certificate(user).not_after_unix_ms
-    return range(expiry_ms - margin_ms, expiry_ms + margin_ms)
+    return last_certificate(user).not_after_unix_ms - margin_ms
 
 
 def _lifetime_ms(user: User) -> int:
@@ -47,5 +46,5 @@ def user_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             "An admin issues a new one. The user then runs `orch context import --replace NAME FILE`, or replaces the "
             f"secret in CI. If the user needs no access any more, run `orch cluster user rm {quote(user.name)}`.",
             join(("orch", "cluster", "user", "add", user.name, *access, "--lifetime", lifetime, "-o", file)),
-            since_unix_ms=warning_period(user).start,
+            since_unix_ms=warning_start_unix_ms(user),
         )

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from orch_model.access.teams import stated_name
 from orch_model.compatibility import is_converted
-from orch_model.status.user_problems import last_certificate, warning_period
+from orch_model.status.user_problems import last_certificate, warning_start_unix_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, User, UserCertificate
 from orch_rpc.callers import USER_ROLES
@@ -43,7 +43,8 @@ def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str, l
         not_after_unix_ms=issued.not_after_unix_ms,
         lifetime_ms=lifetime_ms,
     )
-    _retain_expired(cluster, lambda each: each.name != name)
+    if expired := next((each for each in cluster.expired_users if each.name == name), None):
+        cluster.expired_users.remove(expired)
     return warnings
 
 
@@ -75,25 +76,19 @@ def forget_expired(cluster: Cluster, now_ms: int) -> None:
     if is_converted(cluster):  # a manager of 0.1.0 stops at an unknown field
         expired = (user for user in cluster.users if last_certificate(user).not_after_unix_ms <= now_ms)
         cluster.expired_users.extend(map(_brief, expired))
-        _retain_expired(cluster, lambda user: now_ms in warning_period(user))
+        del cluster.expired_users[: -defaults.USER_WARNINGS]
     retain_certificates(cluster, lambda each: each.not_after_unix_ms > now_ms)
 
 
 def expiring_users(cluster: Cluster, now_ms: int, *, serial: str | None = None) -> list[User]:
     """Returns the users whose expiry is a problem, or of those only the one who has a certificate with `serial`."""
-    users = [*cluster.expired_users, *cluster.users]
+    users = [*cluster.users, *reversed(cluster.expired_users)]
     if serial is not None:
         users = [user for user in cluster.users if any(each.serial == serial for each in user.certificates)]
-    return [_brief(user) for user in users if now_ms in warning_period(user)][: defaults.USER_WARNINGS]
+    return [_brief(user) for user in users if now_ms >= warning_start_unix_ms(user)][: defaults.USER_WARNINGS]
 
 
 def _brief(user: User) -> User:
     last = last_certificate(user)
     times = UserCertificate(not_after_unix_ms=last.not_after_unix_ms, lifetime_ms=last.lifetime_ms)
     return User(name=user.name, role=user.role, team=user.team, certificates=[times])
-
-
-def _retain_expired(cluster: Cluster, is_retained: Callable[[User], bool]) -> None:
-    retained = list(filter(is_retained, cluster.expired_users))
-    del cluster.expired_users[:]
-    cluster.expired_users.extend(retained[-defaults.USER_WARNINGS :])

@@ -35,10 +35,11 @@ def test_admins_and_the_user_are_warned_until_there_is_a_newer_certificate() -> 
     assert find_problems(_after(50, cluster)) == find_problems(_after(61, cluster)) == []
 
 
-def test_expiry_ends_the_access_but_not_yet_the_problem() -> None:
+def test_expiry_ends_the_access_but_not_the_problem() -> None:
     cluster = _cluster()
     assert only(_after(61, cluster)).summary == "has a certificate that has expired"
+    assert find_problems(_after(100_000, cluster))
     assert not cluster.users
     assert "shop-ci" not in str(redacted(cluster))
     remove_user(cluster, "shop-ci")
-    assert find_problems(_after(61, cluster)) == find_problems(_after(72, _cluster())) == []
+    assert find_problems(_after(61, cluster)) == []
