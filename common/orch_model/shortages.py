@@ -11,11 +11,17 @@ from orch_proto.types_pb2 import Capacity
 RESOURCES: Final = ("space", "inodes", "memory")
 #: Gives orchd a path on a file system that is never a shortage. A playground names the disk of its host.
 IGNORED_DISK_VARIABLE: Final = "ORCHD_IGNORED_DISK"
+_FULL_PERCENT: Final = 99.5
 
 
 def used_percent(capacity: Capacity) -> float:
     """Returns how much of a resource is in use. That is 0 for a file system without a size."""
     return 100 * capacity.used / max(capacity.used + capacity.free, 1)
+
+
+def is_full_disk(capacity: Capacity) -> bool:
+    """Returns whether so little of a disk is left that writes may fail."""
+    return capacity.resource != "memory" and used_percent(capacity) >= _FULL_PERCENT
 
 
 def hide_consumers(node: Node, may_see: Callable[[str], bool]) -> None:

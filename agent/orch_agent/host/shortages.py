@@ -10,7 +10,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from orch_model.shortages import used_percent
+from orch_model.shortages import is_full_disk, used_percent
 from orch_model.status.alarm import Alarm
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Consumer, NodeDescription, Shortage
@@ -121,7 +121,9 @@ class ShortageMonitor:
                     break
 
     def _has_moved(self, key: _Key) -> bool:
-        return abs(used_percent(self._readings[key]) - used_percent(self._shortages[key].capacity)) >= _MARKED_CHANGE
+        now, reported = self._readings[key], self._shortages[key].capacity
+        is_marked = abs(used_percent(now) - used_percent(reported)) >= _MARKED_CHANGE
+        return is_marked or is_full_disk(now) != is_full_disk(reported)
 
     def _publish(self, on_change: Callable[[], None]) -> None:
         with suppress(OSError):  # the next orchd then judges anew

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from shlex import quote
 from typing import Final, NamedTuple
 
-from orch_model.shortages import RESOURCES, used_percent
+from orch_model.shortages import RESOURCES, is_full_disk, used_percent
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Consumer, Node, Shortage
@@ -53,7 +53,6 @@ _WORDINGS: Final = {
         "orch node inspect {node}",
     ),
 }
-_FULL_PERCENT: Final = 99.5
 _NAMED_KINDS: Final = ("volume", "service", "container")
 
 
@@ -76,8 +75,7 @@ def full_disks(snapshot: Snapshot, node: Node) -> Iterator[ClusterProblem]:
     """Yields those shortages of a node that are bad enough for writes to fail."""
     for shortage in node.description.shortages:
         capacity = shortage.capacity
-        is_disk = capacity.resource in RESOURCES and capacity.resource != "memory"
-        if is_disk and (shortage.blocks_tasks or used_percent(capacity) >= _FULL_PERCENT):
+        if capacity.resource in RESOURCES and (shortage.blocks_tasks or is_full_disk(capacity)):
             yield _problem(node, snapshot.node_name(node.id), shortage)
 
 
@@ -98,7 +96,9 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
     else:
         summary, cause = f"has a disk that is {percent} full", f"{capacity.path} has {left} free"
     if shortage.consumers:
-        cause += "; most is used by " + ", ".join(_consumer(capacity, each, fallback) for each in shortage.consumers)
+        is_most = sum(each.amount for each in shortage.consumers) > capacity.used / 2
+        cause += "; most is used by " if is_most else "; its many consumers include "
+        cause += ", ".join(_consumer(capacity, each, fallback) for each in shortage.consumers)
     largest = next(iter(shortage.consumers), Consumer())
     wording = _WORDINGS.get(largest.kind, fallback)
     if _is_hidden(largest):

@@ -46,6 +46,7 @@ def test_a_shortage_must_last_and_outlives_the_daemon(tmp_path: Path) -> None:
     assert run(daemon((90, 40))) == [[], [0]]
     assert run(daemon((89, 1100), (50, 5), (90, 200))) == [[0], [1]]
     assert run(daemon((86, 20))) == [[1], []]
+    assert run(daemon((99, 200), (100, 200))) == [[], [0], [1], [1]], "the last per cent is news"
 
 
 def test_a_volume_with_too_many_files_does_not_hide_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

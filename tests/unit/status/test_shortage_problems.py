@@ -27,6 +27,10 @@ def test_the_advice_is_for_the_largest_consumer() -> None:
     assert only(_filled_by()).command == only(_filled_by(Consumer(kind="new"))).command
 
 
+def test_a_small_consumer_is_not_said_to_use_most() -> None:
+    assert only(_filled_by(Consumer(kind="logs", amount=2 << 30))).cause.endswith("many consumers include logs (2G)")
+
+
 def test_a_team_sees_only_its_own_names() -> None:
     snapshot = _filled_by(*(Consumer(kind="volume", name=f"{team}_data", team=team) for team in ("bank", "shop")))
     hide_consumers(snapshot.nodes["n2"], lambda team: team == "shop")
