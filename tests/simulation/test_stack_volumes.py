@@ -113,6 +113,18 @@ async def test_copies_with_other_data_and_backups_stay(cluster: SimulatedCluster
 
 
 @simulated
+async def test_a_diverged_copy_stays(cluster: SimulatedCluster) -> None:
+    """So does the current one, until the user has chosen between them."""
+    await deploy(cluster, "app", "app_data")
+    copy = VolumeCopy(id="node0/app_data", node_id="node0", volume="app_data", state="VOLUME_COPY_STATE_DIVERGED")
+    cluster.agents[0].volumes.volumes.add(name="app_data", labels={NAMESPACE_LABEL: "app"})
+    await cluster.store.update(lambda transaction: transaction.create(copy), reason="test")
+    await remove(cluster)
+    assert "diverged" in (await verdicts(cluster))["app_data"]
+    assert not await delete(cluster)
+
+
+@simulated
 async def test_the_copy_on_a_node_that_is_down_goes_later(cluster: SimulatedCluster) -> None:
     """Until then, the removal fails and names it."""
     await deploy(cluster, "app", "slot-{{.Task.Slot}}")
