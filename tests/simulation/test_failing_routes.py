@@ -14,6 +14,7 @@ from orch_model.status.problem import Severity
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import NotificationRecord
 from simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
+from simulation.cluster import service
 from simulation.idle_rig import PERIOD_S, ROUTE, Routed, simulate
 from simulation.reports import problems, snapshot, story
 from simulation.shop_rig import request, shop
@@ -196,6 +197,36 @@ def test_a_new_task_in_the_stack_may_be_the_repair() -> None:
         await cluster.scale("shop_web", 5)
         await asyncio.sleep(10)
         assert not problems(cluster)
+
+    simulate(scenario)
+
+
+def test_a_new_task_of_an_unrelated_service_is_no_repair() -> None:
+    """A worker that keeps restarting would hide the outage of a quiet site."""
+
+    async def scenario(cluster: Routed) -> None:
+        spec = shop(ROUTE + 'task {container {env: "DATABASE=db"}}')
+        spec.services.extend([service("db", 1), service("worker", 1)])
+        await cluster.apply(spec)
+        await cluster.converge()
+        visit(cluster, 10, 10)
+        await asyncio.sleep(40)
+        visit(cluster, 0)
+        for name in ("shop_worker", "shop_db"):
+            assert KEY in problems(cluster)
+            await cluster.scale(name, 2)
+            await asyncio.sleep(30)
+        assert KEY not in problems(cluster)
+
+    simulate(scenario)
+
+
+def test_a_small_rise_can_make_it_critical() -> None:
+    async def scenario(cluster: Routed) -> None:
+        for errors, severity in ((45, Severity.WARNING), (60, Severity.CRITICAL)):
+            visit(cluster, 100, errors)
+            await asyncio.sleep(45)
+            assert problems(cluster)[KEY].severity == severity
 
     simulate(scenario)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Iterator, Sequence
 from shlex import quote
 from typing import Final, NamedTuple
 
@@ -104,6 +105,22 @@ def absent_dependency(snapshot: Snapshot, service: Service, symptom: str) -> Rea
             advice = "Deploy the stack file again to bring it back."
             return Reason(f"{cause} was removed", advice, f"orch stack services {quote(stack)}")
     return None
+
+
+def likely_dependencies(service: Service, members: Sequence[Service], stack: str) -> Iterator[str]:
+    """Yields the names of the services that one depends on, and of those `members` of its stack that it seems to use.
+
+    Many files declare none, so its pod, the services that it names and those that keep data count too.
+    """
+    yield from (each.service for each in service.spec.depends_on)
+    container = service.spec.task.container
+    words = set(re.findall(r"[\w-]+", " ".join([*container.env, *container.entrypoint, *container.args])))
+    pod = partner_of(service.spec.task) or service.spec.annotations.name
+    for member in members:
+        name, task = member.spec.annotations.name, member.spec.task
+        has_data = any(mount.type == types.MOUNT_TYPE_VOLUME for mount in task.container.mounts)
+        if has_data or words & {name, name.removeprefix(f"{stack}_")} or pod in (name, partner_of(task)):
+            yield name
 
 
 def is_scaled_to_zero(service: Service) -> bool:

@@ -6,14 +6,12 @@ be taken for the cause.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from shlex import quote
 from typing import Final
 
 from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_command
-from orch_model.services.pods import partner_of
 from orch_model.services.releases import ROLLBACK_STATES, fails_requests
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
@@ -23,6 +21,7 @@ from orch_model.status.request_causes import (
     absent_dependency,
     examined_reason,
     is_scaled_to_zero,
+    likely_dependencies,
     scale_up_command,
 )
 from orch_model.status.shortage_problems import full_disks
@@ -30,7 +29,6 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import FailingRoute, Service
 from orch_proto.types_pb2 import (
-    MOUNT_TYPE_VOLUME,
     TASK_FINDING_THROTTLED,
     TASK_STATE_RUNNING,
 )
@@ -140,7 +138,7 @@ def _full_disk(snapshot: Snapshot, service: Service, route: FailingRoute) -> Clu
         return None
     stack = snapshot.stack_name(service)
     members = snapshot.services_by_stack[stack] if stack else [service]
-    names = {service.spec.annotations.name, *_dependencies(service, members, stack)}
+    names = {service.spec.annotations.name, *likely_dependencies(service, members, stack)}
     groups = (snapshot.groups.get(each.id, {}) for each in members if each.spec.annotations.name in names)
     used = {task.node_id for group in groups for task in group.values() if task.status.state == TASK_STATE_RUNNING}
     nodes = (snapshot.nodes[key] for key in sorted(used) if key in snapshot.nodes and key not in snapshot.down)
@@ -230,7 +228,7 @@ def _broken_dependencies(
     """Yields the outages of services that it seems to use, or that have failed at about the same time."""
     if not of_stack:
         return
-    used = set(_dependencies(service, members, of_stack[0].stack))
+    used = set(likely_dependencies(service, members, of_stack[0].stack))
     stopped = {each.spec.annotations.name for each in members if is_stopped(each)}
     for problem in sorted(of_stack, key=lambda each: each.name not in used):
         if problem.key == f"stack/{problem.stack}/stopped":
@@ -241,19 +239,6 @@ def _broken_dependencies(
             continue
         if broken & used or _is_related(problem.since_unix_ms, route):
             yield problem.key
-
-
-def _dependencies(service: Service, members: Sequence[Service], stack: str) -> Iterator[str]:
-    """Many files declare none, so its pod, the services that it names and those that keep data count too."""
-    yield from (each.service for each in service.spec.depends_on)
-    container = service.spec.task.container
-    words = set(re.findall(r"[\w-]+", " ".join([*container.env, *container.entrypoint, *container.args])))
-    pod = partner_of(service.spec.task) or service.spec.annotations.name
-    for member in members:
-        name, task = member.spec.annotations.name, member.spec.task
-        has_data = any(mount.type == MOUNT_TYPE_VOLUME for mount in task.container.mounts)
-        if has_data or words & {name, name.removeprefix(f"{stack}_")} or pod in (name, partner_of(task)):
-            yield name
 
 
 def _is_related(since_unix_ms: int, route: FailingRoute) -> bool:

@@ -10,6 +10,7 @@ from orch_manager.control_loops.route_health.inquiry import Conclusion, Inquiry,
 from orch_manager.control_loops.route_health.rule import Incident, is_bad
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt
+from orch_manager.state.queries import name_of
 from orch_manager.state.route_results import HostAndPath, Results, ResultTable
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
@@ -18,8 +19,9 @@ from orch_model.compatibility import is_converted
 from orch_model.ingress.entrances import served_routes
 from orch_model.services.modes import desired_tasks
 from orch_model.services.pods import partner_of
+from orch_model.status.request_causes import likely_dependencies
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.types_pb2 import Route
 
 
@@ -122,14 +124,17 @@ class RouteJudge:
                     self._examine(probe)
 
     def _note_repairs(self, reader: StoreReader) -> None:
-        """Any new task in the stack may be the repair, such as that of its database. Waking up repairs nothing."""
-        started = (reader.get(Service, service_id) for service_id in self._started)
-        owners = {each.stack_id or each.id for each in started if each and not _may_have_woken(each)}
-        if not owners:
+        """A new task of the service or of one that it uses may be the repair. Waking up repairs nothing."""
+        by_owner: dict[str, list[Service]] = {}
+        for service_id in self._started:
+            service = reader.get(Service, service_id)
+            if service and not _may_have_woken(service):
+                by_owner.setdefault(service.stack_id or service.id, []).append(service)
+        if not by_owner:
             return
         for service_id, incidents in self._incidents.items():
             service = reader.get(Service, service_id)
-            if service and (service.stack_id or service.id) in owners:
+            if service and _uses_any(reader, service, by_owner.get(service.stack_id or service.id, [])):
                 for incident in incidents.values():
                     incident.note_repair()
 
@@ -157,6 +162,12 @@ class RouteJudge:
 
 def _is_serving(item: StoreObject | None) -> bool:
     return isinstance(item, Task) and task_states.is_serving(item)
+
+
+def _uses_any(reader: StoreReader, service: Service, members: list[Service]) -> bool:
+    stack = reader.get(Stack, service.stack_id)
+    used = likely_dependencies(service, members, name_of(stack) if stack else "")
+    return bool(members) and not set(map(name_of, members)).isdisjoint(used)
 
 
 def _may_have_woken(service: Service) -> bool:

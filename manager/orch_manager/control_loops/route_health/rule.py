@@ -125,7 +125,8 @@ class Incident:
             return True
         has_other_cause = evidence.errors_by_cause[verdict.cause] < evidence.errors / 4
         has_spread = bool(verdict.node_id) and evidence.errors_by_node[verdict.node_id] < evidence.errors * 0.75
-        return has_other_cause or has_spread
+        has_become_critical = verdict.error_percent < defaults.ROUTE_CRITICAL_PERCENT <= evidence.error_percent
+        return has_other_cause or has_spread or has_become_critical
 
     def _new_verdict(self) -> FailingRoute:
         evidence = self._evidence
