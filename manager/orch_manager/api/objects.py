@@ -28,7 +28,6 @@ from orch_manager.api.object_checks import (
     check_version,
     has_same_settings,
 )
-from orch_manager.api.plans import plan_write
 from orch_manager.api.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.api.service_changes import restart_or_rollback_spec, with_requested_run, write_scales, write_spec
 from orch_manager.api.stacks import pruning
@@ -38,6 +37,7 @@ from orch_manager.api.stacks.membership import StackMembership, current_author
 from orch_manager.api.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.api.stacks.snapshots import declaration
 from orch_manager.api.stacks.specs import without_labels, without_tunables
+from orch_manager.api.stacks.write_plans import plan_write
 from orch_manager.api.threads import in_thread
 from orch_manager.authorization.image_scope import drop_chosen_pins
 from orch_manager.authorization.lookup import resolve

@@ -13,7 +13,6 @@ from orch_manager.admission.privileges import audit_grants
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.api.logins import check_logins
-from orch_manager.api.plans import plan_write
 from orch_manager.api.stacks.deploy import DeploymentPlanner
 from orch_manager.api.stacks.dry_run import DryRun
 from orch_manager.api.stacks.holds import describe_hold, write_hold
@@ -23,6 +22,7 @@ from orch_manager.api.stacks.parts import Deployment
 from orch_manager.api.stacks.rollback import version_to_restore
 from orch_manager.api.stacks.route_ports import read_exposed_ports
 from orch_manager.api.stacks.volume_warnings import external_without_data, volume_warnings
+from orch_manager.api.stacks.write_plans import plan_write
 from orch_manager.api.threads import in_thread
 from orch_manager.api.volume_inventory import VolumeInventory
 from orch_manager.authorization.lookup import resolve
