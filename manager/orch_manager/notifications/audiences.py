@@ -14,6 +14,7 @@ from typing import TypeVar
 from orch_manager.notifications.decisions import Timers, decide, root_key
 from orch_manager.notifications.messages import messages_for
 from orch_model.compatibility import is_converted
+from orch_model.status.backup_problems import BROKEN_TARGET
 from orch_model.status.problem import ClusterProblem, Severity
 from orch_proto.objects_pb2 import Announcement, Cluster, Destination, Notification, NotificationRecord
 
@@ -55,6 +56,9 @@ def _view_of(
     present = {each.key: each for each in problems}
     stacks = set(destination.stacks)
     in_scope = {key: each for key, each in present.items() if not stacks or each.stack in stacks}
+    if stacks and BROKEN_TARGET in present:
+        # It stands for the failed backups of all stacks, and its details name their volumes.
+        in_scope[BROKEN_TARGET] = replace(present[BROKEN_TARGET], summary="has failed", cause="", advice="")
     least = Severity.CRITICAL if destination.only_critical else Severity.WARNING
     wanted = {key: each for key, each in in_scope.items() if each.severity >= least or key in announced}
     for key, problem in wanted.items():

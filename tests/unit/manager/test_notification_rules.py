@@ -10,6 +10,7 @@ from orch_manager.notifications.audiences import decide_for_all
 from orch_manager.notifications.decisions import Timers
 from orch_manager.notifications.messages import without_output
 from orch_model.compatibility import SCHEMA_VERSION
+from orch_model.status.backup_problems import BROKEN_TARGET
 from orch_model.status.problems import ClusterProblem, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Cluster, Destination, Notification, NotificationRecord, Service, Task
@@ -260,3 +261,12 @@ def test_the_output_of_health_checks_and_hooks_stays_in_the_cluster(reason: Fail
     (problem,) = find_problems(Snapshot(1_000_000, services={"s": service}, tasks={"t": without_output(task)}))
     assert "password" not in str(problem)
     assert "password" in str(find_problems(snapshot))
+
+
+def test_a_stacks_destination_hears_of_a_broken_backup_target() -> None:
+    """That problem stands for the stack's own failed backups. Its details name the volumes of others."""
+    time = Timeline(Destination(id="shop", stacks=["shop"]))
+    time.lasts(60, ClusterProblem(BROKEN_TARGET, Severity.WARNING, "cluster", "backup target", "bank", "bank", "bank"))
+    time.lasts(100)
+    assert time.types("shop") == ["warning", "success"]
+    assert not [each for each in time.sent if "shop" in each.destination_ids and "bank" in each.title + each.body]
