@@ -37,3 +37,18 @@ def test_logs_outlive_scaling_and_the_removal_of_their_stack(trio: Playground) -
     assert lines("--stack=outlive", "--follow") == everything
     assert lines("outlive_web.3") == ["slot-3"]
     assert "cannot find" in trio.orch("logs", "outlive_wbe", ok=False).stderr
+
+
+@pytest.mark.long
+def test_a_frozen_node_is_named_and_the_others_answer(trio: Playground) -> None:
+    trio.deploy("frost", STACK.replace("replicas: 3", "mode: global"))
+    try:
+        wait_for(lambda: trio.output("frost_web").count("slot") == 3, "the output")
+        trio.freeze(3)
+        result = trio.orch("logs", "frost_web")
+    finally:
+        trio.thaw(3)
+        trio.recover()
+        trio.orch("stack", "rm", "frost")
+    assert result.stdout.count("slot") == 2
+    assert "logs of node node-3 are missing" in result.stderr
