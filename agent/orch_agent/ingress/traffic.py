@@ -183,8 +183,7 @@ class TrafficCounter:
         if sample.server is None:
             series.requests = sum(sums[f"hrsp_{code}"] for code in _CODES)
             series.errors = sums["hrsp_5xx"]
-            # A request has no status if its client leaves while the proxy still tries to connect.
-            series.results["connection_errors"] += increase["hrsp_other"]
+            series.results["connection_errors"] += _left_unconnected(increase)
         else:
             # A server's statuses lack those that HAProxy makes up for it: 503 (econ), and 502 or 504 (eresp).
             # Its attempts (stot) include those that were repeated (wretr) or went to another server (wredis).
@@ -196,6 +195,16 @@ class TrafficCounter:
             # A task's own status above 599 is in the same counter of the route.
             if whole := self._series.get((sample.route, 0)):
                 whole.results -= Counter(connection_errors=increase["hrsp_other"])
+
+
+def _left_unconnected(increase: Counter[str]) -> int:
+    """Returns how many clients of a route have left while the proxy could not connect.
+
+    Their requests have no status. Neither has one that a visitor breaks off, which must not count against the route.
+    """
+    if increase["wretr"] or increase["wredis"] or increase["econ"]:
+        return increase["hrsp_other"]
+    return 0 if increase["hrsp_2xx"] else max(0, increase["hrsp_other"] - increase["cli_abrt"])
 
 
 def _families(all_series: list[tuple[tuple[str, ...], int, _Series]]) -> Iterator[Metric]:

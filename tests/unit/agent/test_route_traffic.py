@@ -154,6 +154,23 @@ async def test_a_wrong_port_is_no_hang(rig: Rig) -> None:
     assert (whole.errors + whole.connection_errors, version.unanswered, version.successes) == (3, 0, 0)
 
 
+@pytest.mark.promise
+@with_rig()
+async def test_a_visitor_who_breaks_off_causes_no_errors(rig: Rig) -> None:
+    """Such a request has no status, like one for which no task accepts a connection."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    await rig.assign("web", SHOP, tasks=["t1"])
+    client = await rig.connect("shop.test")
+    client.writer.write(b"POST / HTTP/1.1\r\nHost: shop.test\r\nContent-Length: 9\r\n\r\n")
+    await until(lambda: rig.connections["t1"])
+    await rig.ask("shop.test/")
+    client.writer.close()
+    await requests_finish(traffic)
+    report = await traffic.report()
+    assert report is not None
+    assert [each.errors + each.connection_errors for each in report.counts] == [0, 0]
+
+
 @with_rig()
 async def test_held_requests_and_websockets_are_reported(rig: Rig) -> None:
     """A held request asks for its service at once. Both are in every report until they end."""
