@@ -80,7 +80,9 @@ def full_disks(snapshot: Snapshot, node: Node) -> Iterator[ClusterProblem]:
 
 
 def _key(node: Node, capacity: Capacity) -> str:
-    return f"node/{node.id}/{capacity.resource}{capacity.path}"
+    """Numbers the disks. With paths as keys, a node could add to the stored announcements without end."""
+    paths = [each.capacity.path for each in node.description.shortages if each.capacity.resource == capacity.resource]
+    return f"node/{node.id}/{capacity.resource}/{paths.index(capacity.path)}"
 
 
 def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:

@@ -103,7 +103,7 @@ def test_errors_follow_from_a_full_disk(free: int, minutes: int) -> None:
     node.description.shortages.add(capacity=capacity, since_unix_ms=NOW - minutes * MINUTE)
     problem = find_problems(snapshot)[0]
     assert ("disk" in problem.cause) == (not free)
-    assert problem.caused_by == (f"node/{node.id}/space/var" if (free, minutes) == (0, 1) else "")
+    assert problem.caused_by == (f"node/{node.id}/space/0" if (free, minutes) == (0, 1) else "")
 
 
 def test_the_health_check_of_a_starved_service_is_the_same_story() -> None:

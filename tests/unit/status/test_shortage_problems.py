@@ -48,3 +48,15 @@ def test_a_full_disk_follows_from_the_shortage_but_a_power_cut_does_not() -> Non
     assert {each.key: each.caused_by for each in find_problems(snapshot)} == {key: "", "node/n2": key}
     node.status.state = NODE_STATE_DOWN
     assert not only(replace(snapshot)).caused_by
+
+
+def test_a_node_cannot_invent_new_problems_without_end() -> None:
+    """Each key is announced and stored, and those of a failed node are not cleared."""
+    snapshot = _filled_by()
+    shortages = snapshot.nodes["n2"].description.shortages
+    shortages.append(shortages[0])
+    keys: set[str] = set()
+    for number in range(10):
+        shortages[1].capacity.path = f"/{number}"
+        keys.update(each.key for each in find_problems(snapshot))
+    assert len(keys) == 2
