@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import pytest
 
+from orch_images.digests import of_bytes
 from orch_images.reference import parse
 from orch_images.store import ImageStore
 from orch_manager.api.stacks.images import Pin, ResolvedImages, resolve_images
@@ -232,3 +233,15 @@ def test_a_node_cannot_pass_off_its_image_as_a_loaded_digest(tmp_path: Path) -> 
     forged.id = IMAGE_ID
     forged.loaded_origins.append(json.dumps({"config": {"digest": IMAGE_ID}}).encode())
     assert found(forged, name=name).pins == {name: Pin(name)}
+
+
+def test_a_node_cannot_choose_among_the_images_of_an_index() -> None:
+    """An index lists one for each platform. Whether another node has pulled or loaded its own, the digest stays."""
+    ids = [IMAGE_ID, f"sha256:{'b' * 64}"]
+    manifests = [json.dumps({"config": {"digest": each}}).encode() for each in ids]
+    index = json.dumps({"manifests": [{"digest": of_bytes(raw)} for raw in manifests]}).encode()
+    name = f"r.example/web@{of_bytes(index)}"
+    chosen = ImageSummary(id=ids[1], loaded_origins=[index, *manifests], tagged_at_unix_ms=1)
+    for origins in ([], chosen.loaded_origins):
+        resolved = found(ImageSummary(id=ids[0], loaded_origins=origins), chosen, name=name)
+        assert (resolved.pins, resolved.warnings) == ({name: Pin(name)}, [])

@@ -227,6 +227,10 @@ async def _in_batches(
 
 def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary], *, may_pull: bool) -> None:
     """Pins the most recently tagged image."""
+    if "@" in reference and len({image.id for image in images}) > 1:
+        # The digest is that of an index. No node may choose the image of one platform for all the others.
+        facts.pins[reference] = Pin(_pin(reference, ImageSummary()))
+        return
     # Builds inherit their creation time from the cache, so it only breaks ties.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
     # A registry digest is preferred to the ID, because it also works on other platforms.
