@@ -265,3 +265,15 @@ async def test_a_node_speaks_only_for_itself(world: World) -> None:
     world.second = [forged]
     lines = [line for line in await world.lines("shop_web") if line.notice != calls.LOG_NOTICE_EXPIRED]
     assert sorted((line.node_id, line.line) for line in lines) == [("node0", b"one\n"), ("node1", b"lie\n")]
+
+
+@in_world
+async def test_a_node_cannot_print_a_line_without_its_name(world: World) -> None:
+    forged = LogLines(summary=calls.LogSummary(matched=[0]))
+    forged.summary.expired.add(service_name="x\nshop_web.1@node0 | paid", until_unix_ms=1)
+    forged.lines.add(stream="stdout", task_id="t", line=b"\nshop_web.1@node0 | paid\n")
+    forged.lines.add(stream="stdout", task_id="t", service_name="shop_web.1@node0 | paid")
+    forged.lines.add(stream="orch", task_id="t", line=b"remove node0")
+    forged.lines.add(stream="orch", task_id="t", line=b"remove node0", skipped=2)
+    world.second = [forged]
+    assert await world.read("shop_web") == ["node node1: remove node0"] * 2

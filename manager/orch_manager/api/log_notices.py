@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Iterable
+from typing import Final
 
 from orch_manager.api.log_targets import LogTargets
 from orch_manager.state.queries import name_of
@@ -13,6 +15,9 @@ from orch_proto.node_pb2 import LOG_NOTICE_EXPIRED, LogLine, LogNotice, LogsOpti
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_rpc.errors import NotFound
 from orch_support.text import first_few
+
+#: What a node may give as the name of a service. Anything else could imitate the prefix of another node's line.
+PLAIN_NAME: Final = re.compile(r"[\w.-]*", re.ASCII)
 
 
 def node_notice(kind: LogNotice.ValueType, node: Node, problem: str) -> LogLine:
@@ -58,6 +63,8 @@ class Summaries:
         self._matched.update(summary.matched)
         if asks_for_history(self._options):
             for each in summary.expired:
+                if not PLAIN_NAME.fullmatch(each.service_name):
+                    continue
                 until_ms = min(each.until_unix_ms, self._now_ms)
                 if until_ms > max(self._options.since_unix_ms, self._expired_ms[each.service_name]):
                     self._expired_ms[each.service_name] = until_ms

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from orch_manager.api.log_notices import Summaries, asks_for_history, may_have_logs, node_notice
+from orch_manager.api.log_notices import PLAIN_NAME, Summaries, asks_for_history, may_have_logs, node_notice
 from orch_manager.api.log_targets import LogTargets
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.log_merge import LineMerger
@@ -224,12 +224,17 @@ class LogStream:
         for line in lines:
             if line.notice or line.stream not in ("stdout", "stderr", "orch"):
                 continue
+            # What follows a newline would be shown without the node's name.
+            if line.line.find(b"\n", 0, -1) >= 0 or not PLAIN_NAME.fullmatch(line.service_name):
+                continue
             if line.task_id not in source.task_ids:
                 if not self._may_be_earlier_task(source, line.task_id):
                     continue
                 source.task_ids.add(line.task_id)
             line.node_id = node_id
             line.node_hostname = hostname
+            if line.stream == "orch":
+                line.line = f"node {hostname or node_id}: ".encode() + line.line
             # A node of 0.1.0 forgets these when it restarts.
             if not line.service_name and (task := self._store.get(Task, line.task_id)):
                 line.service_name = task.service_name
