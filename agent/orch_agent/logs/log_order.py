@@ -6,6 +6,7 @@ import heapq
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
+from orch_proto import defaults
 from orch_proto.node_pb2 import LogLine
 
 _CHUNK_LINES: Final = 500
@@ -36,15 +37,18 @@ async def merge_by_time(
         heapq.heappush(heads, (lines[position].timestamp_unix_ns, number, position, lines))
 
     chunk: list[LogLine] = []
+    size_bytes = 0
     while heads:
         _, number, position, lines = heapq.heappop(heads)
         if not lines:
             await push(number, 0, [])
             continue
         chunk.append(lines[position])
+        size_bytes += len(lines[position].line)
         await push(number, position + 1, lines)
-        if len(chunk) == _CHUNK_LINES:
+        if len(chunk) == _CHUNK_LINES or size_bytes >= defaults.LOG_BATCH_BYTES:
             yield chunk
             chunk = []
+            size_bytes = 0
     if chunk:
         yield chunk

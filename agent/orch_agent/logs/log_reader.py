@@ -7,10 +7,11 @@ import os
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, aclosing, suppress
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from orch_agent.logs.log_files import LogReader, log_files
 from orch_agent.logs.log_records import LogEntry, parse_record
-from orch_agent.logs.log_selection import Selection
+from orch_agent.logs.log_selection import Selection, TailMemory
 from orch_agent.logs.log_turns import after_turn, in_turns
 from orch_agent.logs.log_watcher import LogWatcher
 from orch_proto import defaults
@@ -23,6 +24,7 @@ _FLOOD_PAUSE_S = 0.5
 #: Holds the longest record, and more than `last_output` returns.
 _END_BYTES = 128 * 1024
 _watcher = LogWatcher()
+_tail_memory = WeakValueDictionary[str, TailMemory]()
 
 
 def last_output(path: Path) -> str:
@@ -46,10 +48,10 @@ async def stream_records(
         path: the log's newest file.
         options: selects the records.
         is_finished: set when the container stops writing. None if it has already exited.
-        client: who asks. All readers of a client share its turns.
+        client: who asks. All readers of a client share its turns, and its memory for tails.
     """
     reader = LogReader(path)
-    selection = Selection(reader, options)
+    selection = Selection(reader, options, _tail_memory.setdefault(client, TailMemory()))
     try:
         async for chunk in in_turns(client, selection.existing(will_follow=options.follow and is_finished is not None)):
             yield chunk
@@ -58,7 +60,7 @@ async def stream_records(
                 async for chunk in chunks:
                     yield chunk
     finally:
-        after_turn(reader.close)
+        after_turn(selection.close)
 
 
 async def _follow(

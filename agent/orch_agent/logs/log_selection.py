@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
 
@@ -22,18 +23,34 @@ TAIL_WINDOW_BYTES = 128 * 1024
 TAIL_SPARE_LINES = 100
 #: Checking the times of a block costs as much as parsing this many records.
 _FEW_RECORDS: Final = 50
-#: The approximate overhead of a record on disk. It counts towards the tail limit, so empty lines are limited too.
-_RECORD_OVERHEAD_BYTES = 64
+#: The approximate overhead of a line in memory. It counts towards the tail limit, so empty lines are limited too.
+_RECORD_OVERHEAD_BYTES = 256
+#: A tail may have this part of the limit, whatever the client's other tails hold.
+_ASSURED_SHARE: Final = 1 / 64
+
+
+@dataclass
+class TailMemory:
+    """What all tails of a client hold."""
+
+    size_bytes: int = 0
 
 
 class Selection:
     """One request's way through one log."""
 
-    def __init__(self, reader: LogReader, options: LogsOptions) -> None:
+    def __init__(self, reader: LogReader, options: LogsOptions, memory: TailMemory | None = None) -> None:
         self._reader = reader
+        self._memory = memory or TailMemory()
+        self._tail = _Tail(0, self._memory)
         self._options = options
         self._range = TimeRange(options)
         self._joiner = LineFinder(options) if options.grep else LineJoiner()
+
+    def close(self) -> None:
+        """Closes the reader, and frees the memory of a tail."""
+        self._reader.close()
+        self._tail.clear()
 
     def existing(self, *, will_follow: bool = False) -> Steps:
         """Yields the lines that exist now."""
@@ -50,13 +67,14 @@ class Selection:
                 self._reader.close()
             else:
                 self._reader.start_before_end(window_bytes)
-            tail = _Tail(count)
+            tail = self._new_tail(count)
             for entry in chain(self._to_end(), self.unfinished(may_continue=will_follow)):
                 if entry is not None:
                     tail.add(entry)
                 yield None
             if is_whole or not count or tail.lines >= count + TAIL_SPARE_LINES:
                 yield from tail.entries()
+                tail.clear()
                 return
             self._joiner.clear()
             window_bytes *= 4
@@ -72,8 +90,13 @@ class Selection:
         if not (may_continue and self._options.grep):
             yield from filter(self._is_wanted, self._joiner.flush())
 
+    def _new_tail(self, count: int) -> _Tail:
+        self._tail.clear()
+        self._tail = _Tail(count, self._memory)
+        return self._tail
+
     def _newest_matches(self) -> Steps:
-        tail = _Tail(self._options.backlog_lines)
+        tail = self._new_tail(self._options.backlog_lines)
         for entry in self._to_end():
             if entry is not None:
                 tail.add(entry)
@@ -82,6 +105,7 @@ class Selection:
         if 0 < len(newest) < tail.lines:
             yield _skip_notice(tail.lines - len(newest), newest[0])
         yield from newest
+        tail.clear()
 
     def _newest_records(self) -> Steps:
         """Does not parse what it skips."""
@@ -147,9 +171,10 @@ def _skip_notice(count: int, following: LogEntry) -> LogEntry:
 
 
 class _Tail:
-    """Keeps the last `count` lines, up to `LOG_TAIL_BYTES`. A split line counts once."""
+    """Keeps the last `count` lines, while `memory` is within `LOG_TAIL_BYTES`. A split line counts once."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, memory: TailMemory) -> None:
+        self._memory = memory
         self._count = count
         #: How many lines it has seen.
         self.lines = 0
@@ -169,11 +194,23 @@ class _Tail:
             self._unfinished[entry.stream] = number
         kept = self._kept
         kept.append((number, entry))
-        self._size_bytes += len(entry.line) + _RECORD_OVERHEAD_BYTES
-        while kept and (kept[0][0] <= self.lines - self._count or self._size_bytes > defaults.LOG_TAIL_BYTES):
+        self._grow(len(entry.line) + _RECORD_OVERHEAD_BYTES)
+        while kept and (kept[0][0] <= self.lines - self._count or self._is_too_large()):
             number, oldest = kept.popleft()
-            self._size_bytes -= len(oldest.line) + _RECORD_OVERHEAD_BYTES
+            self._grow(-len(oldest.line) - _RECORD_OVERHEAD_BYTES)
             self._last_omitted = max(self._last_omitted, number)
+
+    def clear(self) -> None:
+        self._kept.clear()
+        self._grow(-self._size_bytes)
+
+    def _grow(self, size_bytes: int) -> None:
+        self._size_bytes += size_bytes
+        self._memory.size_bytes += size_bytes
+
+    def _is_too_large(self) -> bool:
+        limit = defaults.LOG_TAIL_BYTES
+        return self._memory.size_bytes > limit and self._size_bytes > limit * _ASSURED_SHARE and len(self._kept) > 1
 
     def entries(self) -> Iterator[LogEntry]:
         unwanted = max(0, self.lines - self._count)

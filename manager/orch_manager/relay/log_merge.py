@@ -13,8 +13,9 @@ from orch_proto.node_pb2 import LogLine
 
 #: How long a line waits for older lines from other nodes.
 WINDOW_S: Final = 1.0
-#: The buffer limit, above which the oldest lines are released immediately.
+#: The buffer limits, above which the oldest lines are released immediately.
 _HELD_LINES: Final = 10_000
+_HELD_BYTES: Final = 16 << 20
 
 
 class _HeldLine(NamedTuple):
@@ -40,6 +41,7 @@ class LineMerger:
         self._now_s = now_s
         self._sequence = 0
         self._held: list[_HeldLine] = []
+        self._held_bytes = 0
 
     @property
     def finished(self) -> bool:
@@ -55,6 +57,7 @@ class LineMerger:
         due_s = self._now_s() + WINDOW_S
         for line in lines:
             self._sequence += 1
+            self._held_bytes += len(line.line)
             self._newest_ns[node_id] = max(self._newest_ns.get(node_id, 0), line.timestamp_unix_ns)
             heapq.heappush(self._held, _HeldLine(line.timestamp_unix_ns, self._sequence, due_s, line))
 
@@ -78,7 +81,8 @@ class LineMerger:
         while self._held:
             oldest = self._held[0]
             must_wait = oldest.timestamp_unix_ns > passed_ns and oldest.due_s > now_s
-            if must_wait and len(self._held) <= _HELD_LINES:
+            if must_wait and len(self._held) <= _HELD_LINES and self._held_bytes <= _HELD_BYTES:
                 break
+            self._held_bytes -= len(oldest.line.line)
             lines.append(heapq.heappop(self._held).line)
         return lines

@@ -191,7 +191,11 @@ LOG_LINE_BYTES: Final = _group.add(
     "longest record in a log file", 16 * KIB, "bytes", "limit", "as in Docker; `orch logs` joins longer lines again"
 )
 LOG_TAIL_BYTES: Final = _group.add(
-    "output of --tail per task", 64 * MIB, "bytes", "limit", "the agent holds it in memory; older output is omitted"
+    "memory for --tail on a node",
+    64 * MIB,
+    "bytes",
+    "limit",
+    "for each team or reader, but at least 1 MiB per task; older output is omitted",
 )
 LOG_BACKLOG_LINES: Final = _group.add(
     "largest backlog of a follower that skips lines", 1000, "count", "limit", "per task; the agent holds it in memory"

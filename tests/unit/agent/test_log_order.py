@@ -7,6 +7,7 @@ import random
 from collections.abc import AsyncIterator
 
 from orch_agent.logs.log_order import merge_by_time
+from orch_proto import defaults
 from orch_proto.node_pb2 import LogLine
 
 
@@ -34,3 +35,14 @@ def test_lines_of_all_tasks_are_sorted_and_none_is_lost() -> None:
     for seed in range(20):
         found, expected = asyncio.run(merged(seed))
         assert found == expected
+
+
+def test_long_lines_are_passed_on_at_once() -> None:
+    async def output() -> AsyncIterator[list[LogLine]]:
+        for _ in range(3):
+            yield [LogLine(line=bytes(defaults.LOG_BATCH_BYTES))]
+
+    async def lengths() -> list[int]:
+        return [len(lines) async for lines in merge_by_time([output()], [0])]
+
+    assert asyncio.run(lengths()) == [1, 1, 1]

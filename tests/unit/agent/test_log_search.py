@@ -193,3 +193,25 @@ def test_a_text_is_one_line_of_utf8(text: str) -> None:
     """Anything else is refused, so that it does not look like a search without matches."""
     with pytest.raises(InvalidArgument, match="not one line"):
         check_search_text(text)
+
+
+@pytest.mark.promise
+def test_the_tails_of_a_client_share_their_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its stalled readers shorten only its own tails, and only until they end."""
+    monkeypatch.setattr(defaults, "LOG_TAIL_BYTES", 3 << 20)
+    write(tmp_path / "log", records(b"." * 2000 + b"\n") * 1000)
+
+    async def is_complete(client: str, count: int) -> bool:
+        chunks = stream_records(tmp_path / "log", options(tail_lines=count), None, client)
+        return [entry.stream async for chunk in chunks for entry in chunk] == ["stdout"] * count
+
+    async def scenario() -> None:
+        stalled = [stream_records(tmp_path / "log", options(tail_lines=1000), None, "eve") for _ in range(2)]
+        assert [(await anext(each))[0].stream for each in stalled] == ["stdout", "orch"]
+        assert await is_complete("bob", 1000)
+        assert await is_complete("eve", 20)
+        await stalled[0].aclose()
+        await stalled[1].aclose()
+        assert await is_complete("eve", 1000)
+
+    asyncio.run(scenario())

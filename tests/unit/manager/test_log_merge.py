@@ -19,3 +19,11 @@ def test_the_last_node_to_answer_is_merged_too() -> None:
     assert [line.timestamp_unix_ns for line in merger.take()] == [1, 2, 3]
     now_s = WINDOW_S
     assert [line.timestamp_unix_ns for line in merger.take()] == [4]
+
+
+def test_long_lines_do_not_pile_up() -> None:
+    """A node that sends ever older lines keeps the window open, because only the oldest line can be due."""
+    merger = LineMerger(lambda: 0.0)
+    merger.add_stream("silent")
+    merger.add("liar", [LogLine(timestamp_unix_ns=99 - number, line=bytes(1 << 20)) for number in range(20)])
+    assert len(merger.take()) == 4
