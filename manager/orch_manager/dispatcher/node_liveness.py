@@ -15,7 +15,7 @@ from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.clones import Origin
 from orch_manager.dispatcher.distribution import Distributor
 from orch_manager.dispatcher.heartbeat_deadlines import Liveness
-from orch_manager.dispatcher.node_status import write_down, write_ready
+from orch_manager.dispatcher.node_status import must_withhold_shortages, write_down, write_ready
 from orch_manager.dispatcher.returning_tasks import keep_tasks
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
@@ -234,7 +234,7 @@ class SessionRegistry:
                 return conflict, ()
             return "", keep_tasks(transaction, node_id, running)
 
-        unwritten = None
+        unwritten = (description, address) if must_withhold_shortages(self.store, description) else None
         try:
             while True:
                 reason, running = await self.store.update(write, reason="node attached")
@@ -285,18 +285,19 @@ class SessionRegistry:
             raise FailedPrecondition(f"cannot attach node {node_id}", why, advice)
 
     async def describe(self, session: AgentSession, description: NodeDescription | None = None) -> None:
-        """Stores a new description from an agent, or else the one that the datastore could not take earlier."""
+        """Stores a new description from an agent, or else the one that could not be stored in full earlier."""
         unwritten, address = session.unwritten or (None, "")
         description = description or unwritten
         if description is None:
             return
         write = partial(write_ready, node_id=session.node_id, description=description, address=address)
+        is_partial = must_withhold_shortages(self.store, description)
         try:
             reason = await self.store.update(write, reason="node described")
         except DatastoreError:
             session.unwritten = description, address
         else:
-            session.unwritten = None
+            session.unwritten = (description, address) if is_partial else None
             self._raise_on_conflict(session.node_id, reason)
 
     def unregister(self, session: AgentSession) -> None:

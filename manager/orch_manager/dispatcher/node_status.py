@@ -6,7 +6,7 @@ from orch_manager.dispatcher.data_paths import conflict_reason, drop_taken_key
 from orch_manager.dispatcher.descriptions import accepted_description
 from orch_manager.state.node_names import check_node_name, rename_notice, set_node_message
 from orch_manager.state.owners import owner_by_name
-from orch_manager.store.tables import cluster_of
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
 from orch_proto.objects_pb2 import (
@@ -59,10 +59,15 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
     return ""
 
 
+def must_withhold_shortages(reader: StoreReader, description: NodeDescription) -> bool:
+    """Returns whether a description has shortages that cannot be stored yet. A manager of 0.1.0 would stop at them."""
+    return bool(description.shortages) and not is_converted(cluster_of(reader))
+
+
 def _accept_shortages(transaction: Transaction, description: NodeDescription) -> None:
     """Records who may see the name of each consumer, whatever the node claims."""
-    if description.shortages and not is_converted(cluster_of(transaction)):
-        description.ClearField("shortages")  # a manager of 0.1.0 stops at an unknown field
+    if must_withhold_shortages(transaction, description):
+        description.ClearField("shortages")
     for shortage in description.shortages:
         for consumer in shortage.consumers:
             consumer.team = owner_by_name(transaction, Volume if consumer.kind == "volume" else Service, consumer.name)

@@ -47,7 +47,7 @@ class AgentSession:
         #: The status batch whose acknowledgement waits for the next assignment set, or 0.
         self.batch_to_acknowledge = 0
         self.heartbeat_ack_dirty = False
-        #: The description and address that the datastore could not take. Each heartbeat tries again.
+        #: The description and address that could not be stored in full. Each heartbeat tries again.
         self.unwritten: tuple[NodeDescription, str] | None = None
         self.end_reason: SessionEnd | None = None
         self._outbox: deque[ManagerMessage] = deque()
