@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from shlex import quote
+from shlex import join, quote
 from typing import Final
 
 from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_command
+from orch_model.services.pods import partners_of
 from orch_model.services.releases import ROLLBACK_STATES, fails_requests
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
@@ -171,7 +172,15 @@ def _diagnose(snapshot: Snapshot, service: Service, route: FailingRoute) -> tupl
         advice = f"It may hang, or wait for another service. `orch service restart {name}` replaces its tasks."
     else:
         advice = "Look for the error in its output, and check what it depends on, such as its database."
-    return cause, advice, f"orch logs --tail 20 {name}"
+    return cause, advice, f"orch logs --tail 20 {join(_pod_names(snapshot, service))}"
+
+
+def _pod_names(snapshot: Snapshot, service: Service) -> list[str]:
+    """Returns the names of a service and of those that share its network. Any of them may answer its routes."""
+    name, stack = service.spec.annotations.name, snapshot.stack_name(service)
+    members = snapshot.services_by_stack[stack] if stack else []
+    specs = {each.spec.annotations.name: each.spec for each in members}
+    return [name, *sorted(other for other, spec in specs.items() if name in partners_of(spec, specs))]
 
 
 def _is_due_to_node(route: FailingRoute) -> bool:

@@ -53,6 +53,15 @@ def test_only_a_problem_that_explains_the_errors_is_their_cause(
     assert problem.caused_by == (other.key if is_cause else "")
 
 
+def test_the_advised_logs_are_those_of_the_whole_pod() -> None:
+    """Its owner has the route, but any member may be the one that answers."""
+    snapshot = failing()
+    snapshot.services["api"].spec.task.container.namespaces.network = "service:shop_web"
+    snapshot.services["mailer"].spec.task.container.namespaces.network = "service:shop_api"
+    (problem,) = request_problems(snapshot)
+    assert problem.command == "orch logs --tail 20 shop_web shop_api shop_mailer"
+
+
 def test_a_stopped_database_is_the_cause() -> None:
     """The site itself is meant to serve, so its errors are critical."""
     snapshot = failing()
