@@ -49,11 +49,12 @@ def memory_cgroups(parent: str) -> list[Path]:
     return [Path(mount, each) for each in (relative, *relative.parents)] if mount else []
 
 
-def read_memory(cgroups: Sequence[Path] = ()) -> Capacity:
+def read_memory(cgroups: Sequence[Path] = (), proc: Path = Path("/proc")) -> Capacity:
     """Returns the memory of the host, or that of one of the cgroups if it has less left. Caches count as free."""
-    lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
+    lines = (proc / "meminfo").read_text(encoding="ascii").splitlines()
     host = {words[0]: int(words[1]) * 1024 for words in map(str.split, lines)}
-    found = [Capacity(resource="memory", used=host["MemTotal:"] - host["MemAvailable:"], free=host["MemAvailable:"])]
+    free = min(host["MemAvailable:"] + _zfs_cache_bytes(proc), host["MemTotal:"])
+    found = [Capacity(resource="memory", used=host["MemTotal:"] - free, free=free)]
     for cgroup in cgroups:
         for limit_file, usage_file, caches in _CGROUP_FILES:
             limit = read_number(f"{cgroup}/{limit_file}")
@@ -62,3 +63,13 @@ def read_memory(cgroups: Sequence[Path] = ()) -> Capacity:
                 used = max(read_number(f"{cgroup}/{usage_file}") - sum(table.get(name, 0) for name in caches), 0)
                 found.append(Capacity(resource="memory", used=used, free=max(limit - used, 0)))
     return min(found, key=lambda each: each.free)
+
+
+def _zfs_cache_bytes(proc: Path) -> int:
+    """Returns how much of its cache ZFS gives back on demand. MemAvailable leaves that out."""
+    try:
+        lines = (proc / "spl/kstat/zfs/arcstats").read_text(encoding="ascii").splitlines()
+        values = {words[0]: words[-1] for words in map(str.split, lines) if words}
+        return max(int(values["size"]) - int(values["c_min"]), 0)
+    except (OSError, KeyError, ValueError):
+        return 0

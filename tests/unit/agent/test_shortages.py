@@ -79,3 +79,14 @@ def test_the_limit_of_a_cgroup_counts_and_its_cache_is_free(tmp_path: Path) -> N
     assert read_memory([tmp_path]).free > 1000
     (tmp_path / "memory.max").write_text("1000\n")
     assert read_memory([tmp_path / "missing", tmp_path]) == Capacity(resource="memory", used=490, free=510)
+
+
+@pytest.mark.parametrize(("cache_kib", "free_kib"), [(700, 650), (60, 50)])
+def test_the_cache_of_zfs_is_free_above_its_minimum(tmp_path: Path, cache_kib: int, free_kib: int) -> None:
+    """It grows into nearly all unused memory, and the kernel does not count it as available."""
+    (tmp_path / "meminfo").write_text("MemTotal: 1000 kB\nMemAvailable: 50 kB\n")
+    statistics = tmp_path / "spl/kstat/zfs/arcstats"
+    statistics.parent.mkdir(parents=True)
+    statistics.write_text(f"9 1 0x01 2 96 1 2\nname  type data\nc_min  4  102400\nsize  4  {cache_kib * 1024}\n")
+    memory = read_memory(proc=tmp_path)
+    assert (memory.used, memory.free) == ((1000 - free_kib) * 1024, free_kib * 1024)
