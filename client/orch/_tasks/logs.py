@@ -45,7 +45,7 @@ def check_search_text(text: str) -> None:
 
 
 class MatchFilter:
-    """Searches in place of the nodes that send all their lines, because they or the manager run orch 0.1.0."""
+    """Searches in place of the nodes that send all their lines, because they run orch 0.1.0."""
 
     def __init__(self, options: LogsOptions) -> None:
         self._text = LogText(options)
