@@ -2,20 +2,26 @@
 
 import gzip
 import hashlib
+import re
 from pathlib import Path
 
 import orch_gateway.web
 
 STATIC = Path(orch_gateway.web.__file__).with_name("static")
-#: Loaded only when a shell opens.
-TERMINAL = ("xterm", "terminal.js")
+#: A file in an attribute or in a static import.
+REFERENCE = re.compile(r'(?:href=|src=|from |import )"([\w./-]+\.(?:js|css))"')
 
 
-def test_the_page_is_under_80_kb_without_the_terminal() -> None:
+def test_the_first_view_loads_under_80_kb() -> None:
     """Each file is compressed by itself, as it is served."""
-    files = [path for path in STATIC.rglob("*") if path.suffix in {".html", ".css", ".js"}]
-    sizes = {path.name: len(gzip.compress(path.read_bytes())) for path in files if not path.name.startswith(TERMINAL)}
-    assert "main.js" in sizes
+    sizes = {}
+    pending = [STATIC / "index.html"]
+    while pending:
+        path = pending.pop()
+        if path.name not in sizes:
+            sizes[path.name] = len(gzip.compress(path.read_bytes()))
+            pending += [path.parent / name for name in REFERENCE.findall(path.read_text())]
+    assert {"app.css", "board.js", "timeline.js"} <= set(sizes)
     assert sum(sizes.values()) < 80_000, sizes
 
 

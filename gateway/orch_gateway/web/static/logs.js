@@ -96,10 +96,11 @@ export function Logs({ target }) {
 
 function Summary({ log, shown, frozen, words }) {
   const [count, total] = [shown, frozen ?? log.lines].map((lines) => lines.filter((line) => !line.skipped).length);
+  const isFull = log.search && log.lines.length === KEPT;
   return html`<p class="summary dim">
     <span>${count < total && `${number(count)} of `}${lineCount(total)}</span>
     ${log.isSearching && !log.error && html`<span>searching…</span>`}
-    ${log.search && log.lines.length === KEPT && html`<span class="warn">for older lines, choose an earlier time</span>`}
+    ${isFull && html`<span class="warn">for older lines, choose an earlier time</span>`}
     ${log.skipped > 0 && html`<span class="warn">${lineCount(log.skipped)} skipped to keep up</span>`}
     ${frozen && html`<span class="warn">paused${frozen !== log.lines && ", new lines are waiting"}</span>`}
     ${log.ended && html`<span>no more lines will follow</span>`}

@@ -4,8 +4,8 @@ import { Board } from "./board.js";
 import { Events } from "./events.js";
 import { link, moment, plural, sentence } from "./format.js";
 import { TaskHover } from "./hover.js";
-import { Logs } from "./logs.js";
 import { Node, Nodes } from "./nodes.js";
+import { onDemand } from "./on-demand.js";
 import { Dot, Failure, Heading, Loading } from "./parts.js";
 import { Search } from "./search.js";
 import { Service } from "./service.js";
@@ -22,6 +22,7 @@ import { Volumes } from "./volumes.js";
 /** The top-level views. The first letter of each is its shortcut. */
 const SECTIONS = { Board: "", Stacks: "stacks", Nodes: "nodes", Volumes: "volumes", Logs: "logs", Events: "events" };
 const ICON_COLOURS = { fail: "#cf222e", wait: "#d4921e", fine: "#4f9a75", idle: "#8a929b" };
+const Logs = onDemand(() => import("./logs.js"), "Logs");
 
 function readRoute() {
   try {

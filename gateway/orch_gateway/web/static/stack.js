@@ -1,8 +1,8 @@
 // The list of stacks, and one stack: how its last deploy is going, its file and its versions.
 import { ActionButton, ActionButtons } from "./actions.js";
-import { StackChanges, StackFile } from "./editor.js";
 import { RecentEvents } from "./events.js";
 import { link } from "./format.js";
+import { onDemand } from "./on-demand.js";
 import { Age, Dot, Empty, Heading, Mark, Missing, Table } from "./parts.js";
 import { ProblemCards, RollBackStack } from "./problems.js";
 import { versionMark } from "./releases.js";
@@ -13,6 +13,9 @@ import {
 } from "./state.js";
 import { UsageChart } from "./usage.js";
 import { html } from "./vendor/preact.js";
+
+const StackFile = onDemand(() => import("./editor.js"), "StackFile");
+const StackChanges = onDemand(() => import("./editor.js"), "StackChanges");
 
 const SHOWN_MARKS = 30;
 const STACK_COLUMNS = [["version", "num"], "deployed", "by", ["services", "num"], ["tasks", "num"], ["note", "sr"]];
