@@ -10,7 +10,7 @@ from typing import Final
 
 from orch._connection.connection import Connection
 from orch._node_calls import ask_nodes
-from orch_model.usage import COLUMNS, RESPONSE_BOUNDS_MS, request_columns, unpack
+from orch_model.usage import COLUMNS, REQUEST_COLUMNS, RESPONSE_BOUNDS_MS, request_columns, unpack
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, UsageCall, UsageSeries
 from orch_support.clock import now_unix_ms
@@ -105,7 +105,7 @@ def _fit_steps(call: UsageCall, span_ms: int) -> int:
 async def read_requests(connection: Connection, call: UsageCall, span_ms: int) -> RequestCounts:
     """Asks the ingress nodes for a service's requests in a period that ends now, and adds them up."""
     until_unix_ms = _fit_steps(call, span_ms)
-    totals = [[0.0] * call.steps for _ in range(2 + len(RESPONSE_BOUNDS_MS))]
+    totals = [[0.0] * call.steps for _ in range(REQUEST_COLUMNS)]
     errors = {}
     for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of requests", ""):
         try:

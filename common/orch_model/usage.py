@@ -15,6 +15,8 @@ COLUMNS: Final = ("cpu", "cpu_peak", "memory", "disk")
 VALUE_BYTES: Final = 4
 #: The upper bounds of the buckets in which response times are counted. Saved histories depend on them.
 RESPONSE_BOUNDS_MS: Final = (5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, math.inf)
+#: How many columns `request_columns` returns.
+REQUEST_COLUMNS: Final = 2 + len(RESPONSE_BOUNDS_MS)
 
 
 def pack(values: Iterable[float]) -> bytes:

@@ -79,6 +79,7 @@ def test_filters_and_following(sign_in: SignIn, nodes: Playground) -> None:
     follow.click()
     expect(lines.last).to_have_text("later")
     expect(lines.last).to_be_in_viewport()
+    expect(tab.page.locator(".legend span")).to_have_text(["lines over time", "errors"])
     tab.page.locator(".density span").first.click()
     expect(lines.first).to_be_in_viewport()
     expect(follow).to_have_attribute("aria-pressed", "false")
@@ -111,6 +112,22 @@ def test_the_nodes_search(sign_in: SignIn, nodes: Playground, target: str) -> No
     _, *command = shlex.split(tab.page.locator(".summary code").inner_text())
     assert nodes.orch(*command, "--raw").stdout == f"old {text}\nnew {text}\n"
     assert nodes.orch(*command, "--raw", "--tail=1").stdout == f"new {text}\n"
+
+
+def test_the_lines_of_a_removed_stack(sign_in: SignIn, nodes: Playground) -> None:
+    """An open view keeps them and can still search, and the stack's address leads to them."""
+    nodes.deploy("old", "services: {web: {image: 'test:1', command: [sh, -c, 'seq 2; sleep 1d'], stop_signal: KILL}}")
+    tab = sign_in(nodes)
+    tab.go("logs/old")
+    lines = tab.page.locator(".lines li > span")
+    expect(lines).to_have_text(["1", "2"])
+    nodes.orch("stack", "rm", "old")
+    expect(tab.text("no more lines will follow")).to_be_visible()
+    tab.role("searchbox", "Search the logs").fill("2")
+    expect(lines).to_have_text(["2"])
+    tab.go("stacks/old")
+    tab.role("link", "Look for its logs").click()
+    expect(lines).to_have_text(["1", "2"])
 
 
 def test_a_flood_is_skipped_and_counted(sign_in: SignIn, nodes: Playground) -> None:

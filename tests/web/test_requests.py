@@ -124,3 +124,27 @@ def test_a_failing_canary_shows_on_the_board_and_in_the_chart(sign_in: SignIn, c
     tab.go("stacks/cafe/history")
     expect(tab.role("region", "Versions").get_by_role("row").nth(2).get_by_role("strong")).to_have_text("test:bug")
     check_view(tab)
+
+
+def test_promotions_and_automatic_rollbacks_are_marked(sign_in: SignIn, clean: Playground) -> None:
+    """Neither is a version of the stack."""
+    stack = """
+    services:
+      web:
+        image: test:1
+        command: [sleep, %s]
+        stop_signal: KILL
+        deploy: {replicas: 2, update_config: {monitor: %s, failure_action: rollback}}
+        x-orch: {canary: {replicas: 1}}
+    """
+    clean.deploy("cafe", stack % ("1d", "1ms"))
+    tab = sign_in(clean)
+    tab.go("services/cafe_web")
+    chart = tab.role("region", "Tasks and their usage").get_by_role("slider")
+    clean.deploy("cafe", stack % ("2d", "1ms"))
+    clean.orch("service", "promote", "cafe_web")
+    expect(chart).to_contain_text("promotion")
+    expect(chart.locator(".release")).to_have_count(3)
+    clean.orch("deploy", "--detach", "--name", "cafe", clean.file(stack % ("never", "5m")))
+    expect(chart.locator(".rollback")).to_have_count(1, timeout=90_000)
+    expect(chart.locator(".release")).to_have_count(4)

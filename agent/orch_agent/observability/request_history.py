@@ -6,14 +6,11 @@ All figures are counts, so those of several steps and of several nodes add up.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
 
 from orch_agent.observability.usage_tiers import Tier, new_tiers, select_steps
-from orch_model.usage import RESPONSE_BOUNDS_MS, pack, request_columns
+from orch_model.usage import REQUEST_COLUMNS, pack, request_columns
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
-
-_COLUMNS: Final = 2 + len(RESPONSE_BOUNDS_MS)
 
 
 class RequestHistory:
@@ -28,7 +25,7 @@ class RequestHistory:
         for service_id, counts in services.items():
             if not any(counts):
                 continue
-            self._tiers[service_id] = self._tiers.pop(service_id, []) or new_tiers(_COLUMNS)
+            self._tiers[service_id] = self._tiers.pop(service_id, []) or new_tiers(REQUEST_COLUMNS)
             for tier in self._tiers[service_id]:
                 tier.advance(at_unix_ms)
                 for column, count in zip(tier.columns, counts, strict=True):
@@ -66,7 +63,7 @@ class RequestHistory:
         saved = UsageResult.FromString(data).series
         restored = {}
         for pair in zip(saved[::2], saved[1::2], strict=True):
-            tiers = restored[pair[0].service_id] = new_tiers(_COLUMNS)
+            tiers = restored[pair[0].service_id] = new_tiers(REQUEST_COLUMNS)
             for tier, series in zip(tiers, pair, strict=True):
                 tier.first = series.first_step
                 tier.columns = request_columns(series)

@@ -63,9 +63,9 @@ async def _releases(call: Call) -> AsyncGenerator[Json]:
     service_id = await visible_id(call, "service")
     since_ms = now_unix_ms() - defaults.USAGE_COARSE_KEPT_MS
     releases: deque[Json] = deque(maxlen=_RELEASES_KEPT)
-    yield {"releases": []}
     # The name has an index, and the ID leaves out the tasks.
     name = call.feed.snapshot().services_and_containers[service_id].spec.annotations.name
+    yield {"releases": []}
     events = call.client.cluster.events(since_unix_ms=since_ms, last=defaults.PAGE_EVENTS, service=name, id=service_id)
     async with aclosing(events):
         async for event in events:

@@ -226,7 +226,6 @@ def _stack_row(stack: Stack) -> Json:
             "restored": version.restored_version,
             **images[version.number],
             "outcome": enum_word(ReleaseOutcome, version.outcome).replace("_", " "),
-            "isRollback": bool(version.restored_version),
             "hasRun": version_has_run(version),
         }
         for version in (stack.current, *stack.history)

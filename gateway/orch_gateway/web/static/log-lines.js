@@ -8,7 +8,7 @@ import { useEffect, useMemo, useState } from "./vendor/preact.js";
 export const KEPT = 2000;
 const DRAW_MS = 250;
 const RETRY_MS = 3000;
-/** Following starts this long before the search did, because the clocks of nodes differ. */
+/** Following starts this long before the search did, because the clocks of nodes differ. As in `LogCursor`. */
 const OVERLAP_MS = 60_000;
 const FINAL_ERRORS = ["NotFound", "PermissionDenied", "InvalidArgument"];
 // Many programs write everything to standard error, so only the words tell.

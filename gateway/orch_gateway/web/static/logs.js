@@ -18,12 +18,12 @@ const remark = (text) => html`<p>${sentence(text)}</p>`;
 const lineCount = (count) => `${number(count)} ${count === 1 ? "line" : "lines"}`;
 
 /** What names stand for: a title, the services, and the arguments of the call and of `orch logs`. */
-function resolve(names) {
+function resolve(names, knownStack) {
   const [first] = names;
-  const stack = names.length === 1 && named(stacks, first);
-  if (stack) {
-    const chosen = servicesOf(stack.name);
-    return { title: stack.name, chosen, id: stack.id, source: { stack: stack.name }, words: `--stack ${stack.name}` };
+  const stack = named(stacks, first);
+  if (names.length === 1 && (stack || first === knownStack)) {
+    const chosen = servicesOf(first);
+    return { title: first, chosen, id: stack?.id, source: { stack: first }, words: `--stack ${first}` };
   }
   const chosen = sorted(services).filter((service) => names.includes(service.name));
   const targets = chosen.length ? chosen.map((service) => service.name) : names;
@@ -35,13 +35,16 @@ function resolve(names) {
 }
 
 /** `target` names a stack, a task, or services with commas between them. Without it, the user chooses. */
-export function Logs({ target }) {
+export function Logs({ target, isStack }) {
   const [names, setNames] = useState(target ? target.split(",") : []);
   const [search, setSearch] = useState(null);
   const [onlyWarnings, setOnlyWarnings] = useState(false);
   const [frozen, setFrozen] = useState(null);
   const box = useRef();
-  const { title, chosen, id, source, words } = resolve(names);
+  // Logs outlive their stack, but then the cluster no longer tells that the name is a stack's.
+  const knownStack = useRef(isStack ? target : null);
+  const { title, chosen, id, source, words } = resolve(names, knownStack.current);
+  knownStack.current = source?.stack;
   const taskCount = chosen.reduce((sum, service) => sum + service.tasks.length, 0) || 1;
   const log = useLogLines(source, search, Math.max(5, Math.floor(KEPT / taskCount)), id);
   const lines = frozen ?? log.lines;
@@ -164,7 +167,10 @@ function Density({ lines, onJump }) {
   return html`<div class="density" role="img" aria-label="Lines over time, from ${clock(first)} to ${clock(last)}">
     ${bars.map(({ at, all, errors }) => html`<span title="${clock(at)}, lines: ${all}, errors: ${errors}"
       onclick=${() => onJump(at)}><i style=${height(all)}></i><i class="errors" style=${height(errors)}></i></span>`)}
-  </div>`;
+  </div>
+  <p class="legend" aria-hidden="true">
+    <span><i class="pip"></i>lines over time</span><span><i class="pip errors"></i>errors</span>
+  </p>`;
 }
 
 function Lines({ lines, first, grep }) {
