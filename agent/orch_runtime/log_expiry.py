@@ -1,6 +1,7 @@
 """Records up to when a log has lost lines. The supervisor does so when it rotates, and the agent when it makes room."""
 
 import os
+import time
 
 #: An empty file beside the log's files. Its modification time is that of the newest lost line.
 EXPIRY_FILE = "expired"
@@ -11,7 +12,9 @@ def mark_expired(path: str) -> None:
     marker = os.path.join(os.path.dirname(path), EXPIRY_FILE)
     try:
         status = os.stat(path)
-        if status.st_size:
+        marked_ns = os.stat(marker).st_mtime_ns if os.path.exists(marker) else 0
+        # A later mark stays, unless it comes from a clock that was ahead.
+        if status.st_size and not status.st_mtime_ns < marked_ns <= time.time_ns():
             os.close(os.open(marker, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600))
             os.utime(marker, ns=(status.st_mtime_ns, status.st_mtime_ns))
     except OSError:

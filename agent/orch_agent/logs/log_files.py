@@ -27,10 +27,11 @@ class Block(NamedTuple):
 
 def log_files(path: Path) -> list[Path]:
     """Returns a log's files, oldest first: ``log.2``, ``log.1``, ``log``."""
-    return [_numbered(path, number) for number in _numbers(path)]
+    return [numbered_file(path, number) for number in _numbers(path)]
 
 
-def _numbered(path: Path, number: int) -> Path:
+def numbered_file(path: Path, number: int) -> Path:
+    """Returns one of a log's files. The newest has the number 0."""
     return path.with_name(f"{path.name}.{number}") if number else path
 
 
@@ -147,7 +148,7 @@ class LogReader:
     def _open(self, number: int, is_unmoved: Callable[[], bool]) -> bool:
         """Makes a file the current one, if `is_unmoved` confirms that no rotation has given its name to another."""
         try:
-            handle = _numbered(self.path, number).open("rb", buffering=0)
+            handle = numbered_file(self.path, number).open("rb", buffering=0)
         except FileNotFoundError:
             return False
         if not is_unmoved():
@@ -161,12 +162,12 @@ class LogReader:
         files = {}
         for number in _numbers(self.path):
             with suppress(FileNotFoundError):  # Not created yet, or being renamed.
-                files[number] = _numbered(self.path, number).stat()
+                files[number] = numbered_file(self.path, number).stat()
         return files
 
     def _inode(self, number: int) -> int | None:
         try:
-            return _numbered(self.path, number).stat().st_ino
+            return numbered_file(self.path, number).stat().st_ino
         except FileNotFoundError:
             return None
 

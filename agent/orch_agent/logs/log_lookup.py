@@ -6,16 +6,14 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from orch_agent.logs.log_origin import LogOrigin, Selectors
 from orch_agent.logs.log_store import KeptLog, LogStore
+from orch_agent.logs.log_times import CLOCK_STEP_S
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsCall, LogSummary
 from orch_proto.objects_pb2 import Task
-
-#: The time of a file is coarser than that of its lines.
-_FILE_TIME_MS: Final = 2000
 
 
 class FoundLog(NamedTuple):
@@ -55,7 +53,7 @@ def find_logs(
     since_ms = call.options.since_unix_ms
     groups: dict[object, list[FoundLog]] = {}
     for key, kept in sorted(logs.items(), key=lambda item: _last_write_ms(item[1]), reverse=True):
-        is_too_old = not kept.files or _last_write_ms(kept) + _FILE_TIME_MS < since_ms
+        is_too_old = not kept.files or _last_write_ms(kept) + CLOCK_STEP_S * 1000 < since_ms
         if key not in tasks and (is_too_old or key in left_out):
             continue
         slot = (kept.origin.service_name, kept.origin.slot)

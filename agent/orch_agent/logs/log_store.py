@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orch_agent.faults import FaultBoundary
+from orch_agent.logs.log_files import numbered_file
 from orch_agent.logs.log_origin import LogOrigin, origin_of
 from orch_agent.logs.log_retention import KeptFile, Retention, files_to_delete, marks_to_keep
 from orch_model.access.teams import TeamsByName
@@ -196,12 +197,7 @@ class LogStore:
                     self._marks[slot] = max(self._marks.get(slot, 0), kept.files[-1].written_unix_ms)
                 return
         for file in kept.files[:count]:
-            path = f"{self.path(key)}.{file.number}" if file.number else str(self.path(key))
-            mark_expired(path)
-            if file.number:
-                Path(path).unlink(missing_ok=True)
-            else:
-                os.truncate(path, 0)
+            _drop_oldest(self.path(key), file.number)
         self._logs[key] = self._scan(key, kept.origin)
 
     def _catch_up(self) -> None:
@@ -246,6 +242,18 @@ class LogStore:
                         status = entry.stat()
                         files.append(_File(int(match[1] or 0), status.st_mtime_ns // 1_000_000, status.st_size))
         return KeptLog(origin, tuple(sorted(files, reverse=True)), expired_ms, is_open)
+
+
+def _drop_oldest(path: Path, number: int) -> None:
+    """Deletes a log's oldest file, or empties its only one. Rotations may have raised its number since the scan."""
+    while numbered_file(path, number + 1).exists():
+        number += 1
+    oldest = numbered_file(path, number)
+    mark_expired(str(oldest))
+    if number:
+        oldest.unlink(missing_ok=True)
+    else:
+        os.truncate(oldest, 0)
 
 
 def _kept_files(key: str, kept: KeptLog, block_bytes: int) -> Iterator[KeptFile]:

@@ -1,6 +1,6 @@
 """Tells which parts of a log lie outside a time range, without parsing them.
 
-A clock can be set back, so a log is not sorted: neither a binary search nor the time of a file can be trusted.
+A clock can be set back, so a log is not sorted: a binary search would miss lines.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from orch_proto.node_pb2 import LogsOptions
 #: The distance between two samples of the time.
 STRIDE_BYTES = 256 * 1024
 _SAMPLE_BYTES: Final = 4096
-#: A clock may go back by this much between two samples, and no line is missed.
-_CLOCK_STEP_S: Final = 3600
+#: A clock may go back by this much between two samples, or before a log's last write, and no line is missed.
+CLOCK_STEP_S: Final = 3600
 _YEAR_9999_S: Final = 253_370_764_800
 #: Output cannot imitate this, because its quotes and newlines are escaped.
 _SECOND: Final = re.compile(rb'"time":"(.{19})[.0-9]{0,10}Z"}\n')
@@ -36,8 +36,8 @@ class TimeRange:
         self._until_ns = options.until_unix_ms * 1_000_000 or _YEAR_9999_S * 10**9
         since_s, until_s = self._since_ns // 10**9, self._until_ns // 10**9
         self._first, self._last = _as_written(since_s), _as_written(until_s)
-        self._long_before = _as_written(since_s - _CLOCK_STEP_S)
-        self._long_after = _as_written(until_s + _CLOCK_STEP_S)
+        self._long_before = _as_written(since_s - CLOCK_STEP_S)
+        self._long_after = _as_written(until_s + CLOCK_STEP_S)
 
     def includes(self, unix_ns: int) -> bool:
         """Returns whether a time is in the range."""
