@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
@@ -59,14 +59,15 @@ class Selection:
             yield from self._to_end()
             yield from self.unfinished(may_continue=will_follow)
             return
+        late_bytes = yield from self._bytes_after_range()
         window_bytes = TAIL_WINDOW_BYTES
         while True:
             # Each window repeats the work of the last one, so a large one is not worth trying.
-            is_whole = 8 * window_bytes > self._reader.size_bytes()
+            is_whole = 8 * window_bytes > self._reader.size_bytes() - late_bytes
             if is_whole:
                 self._reader.close()
             else:
-                self._reader.start_before_end(window_bytes)
+                self._reader.start_before_end(late_bytes + window_bytes)
             tail = self._new_tail(count)
             for entry in chain(self._to_end(), self.unfinished(may_continue=will_follow)):
                 if entry is not None:
@@ -89,6 +90,17 @@ class Selection:
         """Yields the lines that have no end yet. A search waits for it, because the text may span both parts."""
         if not (may_continue and self._options.grep):
             yield from filter(self._is_wanted, self._joiner.flush())
+
+    def _bytes_after_range(self) -> Generator[None, None, int]:
+        """Estimates how much of the log's end is too new for a tail. A search parses little, and needs no estimate."""
+        if not self._options.until_unix_ms or self._options.grep:
+            return 0
+        end = 0
+        for block in self._blocks():
+            if block.end and not self._range.excludes(block):
+                end = self._reader.passed_bytes
+            yield None
+        return self._reader.passed_bytes - end
 
     def _new_tail(self, count: int) -> _Tail:
         self._tail.clear()

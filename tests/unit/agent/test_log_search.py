@@ -215,3 +215,18 @@ def test_the_tails_of_a_client_share_their_memory(tmp_path: Path, monkeypatch: p
         assert await is_complete("eve", 1000)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.promise
+def test_a_tail_before_an_old_time_parses_little(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path / "log", [records(b"%d %s\n" % (hour, b"." * 400), 3600 * hour)[0] * 200 for hour in range(100)])
+    parsed = itertools.count()
+
+    def counting(raw: bytes) -> LogEntry | None:
+        next(parsed)
+        return parse_record(raw)
+
+    monkeypatch.setattr(log_selection, "parse_record", counting)
+    lines = found(tmp_path / "log", tail_lines=3, until_unix_ms=(START_S + 70 * 3600) * 1000)
+    assert [line[:2] for line in lines] == [b"69"] * 3
+    assert next(parsed) < 3000
