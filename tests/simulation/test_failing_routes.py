@@ -12,7 +12,7 @@ from orch_manager.notifications.decisions import Timers, decide
 from orch_model.status.diagnosis import known_route_problems
 from orch_model.status.problem import Severity
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import NotificationRecord
+from orch_proto.objects_pb2 import NotificationRecord, Task
 from simulation.client_rig import client, virtual_clocks  # noqa: F401 - a fixture
 from simulation.cluster import service
 from simulation.idle_rig import PERIOD_S, ROUTE, Routed, simulate
@@ -216,6 +216,26 @@ def test_a_new_task_of_an_unrelated_service_is_no_repair() -> None:
             assert KEY in problems(cluster)
             await cluster.scale(name, 2)
             await asyncio.sleep(30)
+        assert KEY not in problems(cluster)
+
+    simulate(scenario)
+
+
+def test_losing_the_node_that_had_the_requests_is_no_repair() -> None:
+    """Its tasks are replaced and its errors stop, but the site is worse off than before."""
+
+    async def scenario(cluster: Routed) -> None:
+        await cluster.apply(shop(ROUTE))
+        await cluster.converge()
+        node_id = cluster.store.find(Task, service_id=cluster.web.id)[0].node_id
+        visit(cluster, 10, 10, node_id)
+        await asyncio.sleep(40)
+        visit(cluster, 0, node_id=node_id)
+        next(agent for agent in cluster.agents if agent.node_id == node_id).connected = False
+        await asyncio.sleep(90)
+        assert KEY in problems(cluster)
+        visit(cluster, 10, node_id=next(agent.node_id for agent in cluster.agents if agent.connected))
+        await asyncio.sleep(20)
         assert KEY not in problems(cluster)
 
     simulate(scenario)

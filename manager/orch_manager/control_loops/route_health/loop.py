@@ -21,7 +21,7 @@ from orch_model.services.modes import desired_tasks
 from orch_model.services.pods import partner_of
 from orch_model.status.request_causes import likely_dependencies
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Service, Stack, Task
+from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import Route
 
 
@@ -136,7 +136,9 @@ class RouteJudge:
             service = reader.get(Service, service_id)
             if service and _uses_any(reader, service, by_owner.get(service.stack_id or service.id, [])):
                 for incident in incidents.values():
-                    incident.note_repair()
+                    # When a node fails, its tasks are replaced and its errors stop, although nothing has improved.
+                    if all(task_states.node_is_up(reader.get(Node, each)) for each in incident.reporting_node_ids):
+                        incident.note_repair()
 
     def _store_verdicts(self, transaction: Transaction, service: Service) -> None:
         incidents = self._incidents.get(service.id, {})

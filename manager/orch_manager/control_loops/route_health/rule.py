@@ -82,6 +82,11 @@ class Incident:
         self.verdict = copy(self.verdict)  # it may be part of a stored service
         self.verdict.finding, self.verdict.finding_node_id = self.inquiry.conclusion
 
+    @property
+    def reporting_node_ids(self) -> set[str]:
+        """The nodes whose proxies have had the errors."""
+        return {node_id for node_id, errors in self._evidence.errors_by_node.items() if errors}
+
     def note_repair(self) -> None:
         """Lets a verdict end without successes, because something has happened that may have removed its cause."""
         if self.verdict is not None and not self._outlasts_tasks():
