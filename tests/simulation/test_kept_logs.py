@@ -157,15 +157,18 @@ async def test_what_is_gone_is_found_by_name_slot_and_id(world: World) -> None:
     task = world.write(2, "two", slot=2)
     world.logs = world.open_store()
     assert await world.read("shop_web") == await world.read(stack="shop") == ["one", "two"]
+    assert await world.read("shop") == ["one", "two"]
+    with pytest.raises(NotFound):
+        await world.read("shop", caller=DEPLOYER)
     for target in ("shop_web.2", task.id, task.id[:12], f"shop_web.2.{task.id}"):
         assert await world.read(target) == ["two"]
     assert await world.read("shop_web", since_unix_ms=now_unix_ms() + 10**6) == []
-    for target in ("shop_wbe", "shop", "shop_web.3", "shop_web.", ".1", "0000"):
+    for target in ("shop_wbe", "sho", "shop_web.3", "shop_web.", ".1", "0000"):
         with pytest.raises(NotFound):
             await world.read(target)
     service_id = await world.deploy()
     world.write(3, "new", service_id=service_id)
-    assert await world.read("shop_web") == ["one", "two", "new"]
+    assert await world.read("shop_web") == await world.read("shop") == ["one", "two", "new"]
     assert await world.read("shop_web.2") == ["two"]
     assert await world.read(service_id) == ["new"]
 
@@ -182,7 +185,7 @@ async def test_a_team_reads_nothing_of_earlier_owners_of_its_names(world: World)
     await world.cluster.store.update(create, reason="test")
     for target in ("shop_web", "shop_web.1"):
         assert await world.read(target, caller=DEPLOYER) == ["adopted"]
-    assert await world.read(stack="shop", caller=DEPLOYER) == ["adopted"]
+    assert await world.read(stack="shop", caller=DEPLOYER) == await world.read("shop", caller=DEPLOYER) == ["adopted"]
     for target in (task.id, f"shop_web.1.{task.id}"):
         with pytest.raises(NotFound):
             await world.read(target, caller=DEPLOYER)
@@ -249,7 +252,7 @@ async def test_a_node_that_hangs_is_named(world: World) -> None:
     world.second = [None]
     assert set(await world.read("shop_web")) == {"one", calls.LOG_NOTICE_UNSEARCHED}
     assert await world.read("shop_web", tail_lines=1) == ["one"]
-    with pytest.raises(NotFound, match="do not answer"):
+    with pytest.raises(NotFound, match=r"(?s)do not answer.*when they are back"):
         await world.read("shop_db")
 
 

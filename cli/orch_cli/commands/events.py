@@ -9,7 +9,7 @@ from typing import Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_filters, parse_time
+from orch_cli.options.values import parse_filters, parse_time_range
 from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
@@ -38,11 +38,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    since, until = parse_time(arguments.since), parse_time(arguments.until)
-    if 0 < until < since:
-        raise UsageError(
-            "cannot show events", "--since is later than --until", "swap them, as in --since 12h --until 1h"
-        )
+    since, until = parse_time_range(arguments.since, arguments.until, "cannot show events")
     if not 0 <= arguments.last < 2**32 or (arguments.last and arguments.audit):
         raise UsageError("cannot show events", "--last takes a positive number, and does not apply to --audit")
     if arguments.audit:

@@ -12,7 +12,7 @@ from typing import BinaryIO, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.options.values import parse_time
+from orch_cli.options.values import parse_time_range
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
 from orch_cli.output.listing import short_id
 from orch_cli.output.services import note_without_tasks
@@ -66,7 +66,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     if arguments.ignore_case and not arguments.grep:
         raise UsageError("cannot show logs", "--ignore-case needs a text to search for", "add --grep TEXT")
     tail = parse_tail(arguments.tail)
-    since, until = parse_time(arguments.since), parse_time(arguments.until)
+    since, until = parse_time_range(arguments.since, arguments.until, "cannot show logs")
     out, err = (LineWriter(stream.buffer, arguments, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
     # On a terminal, or with 2>&1, a line of one stream can interrupt a line of the other.
     if _is_same_file(sys.stdout.buffer, sys.stderr.buffer):

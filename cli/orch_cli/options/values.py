@@ -66,7 +66,16 @@ def parse_time(text: str) -> int:
     try:
         return max(parse_time_ms(text, now_unix_ms()), 1)  # 0 would mean that no time was given
     except ValueError as error:
-        raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
+        advice = "use an age such as 12h, a local time such as 2026-01-31T22:00, or 2026-01-31T22:00Z for UTC"
+        raise UsageError(f"invalid time {text!r}", str(error), advice) from error
+
+
+def parse_time_range(since: str, until: str, what: str) -> tuple[int, int]:
+    """Parses ``--since`` and ``--until`` like `parse_time`. Raises `UsageError` if they are in the wrong order."""
+    since_ms, until_ms = parse_time(since), parse_time(until)
+    if 0 < until_ms < since_ms:
+        raise UsageError(what, "--since is later than --until", "swap them, as in --since 12h --until 1h")
+    return since_ms, until_ms
 
 
 def set_default_monitor(services: Sequence[ServiceSpec], duration: str) -> None:

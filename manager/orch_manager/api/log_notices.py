@@ -79,10 +79,11 @@ class Summaries:
             return []
         for positions, error in self._targets.unknown:
             if self._matched.isdisjoint(positions):
-                why = error.why
+                why, advice = error.why, error.advice
                 if self._silent:
                     why += f"; these nodes may have its logs, but do not answer: {first_few(sorted(self._silent), 5)}"
-                raise NotFound(error.what, why, error.advice, denial=error.denial)
+                    advice = "check the name, or try again when they are back: orch node ls"
+                raise NotFound(error.what, why, advice, denial=error.denial)
         expired = sorted(self._expired_ms.most_common(defaults.LOG_EXPIRY_NOTICES))
         self._expired_ms.clear()
         return [_expiry_notice(name, until_ms) for name, until_ms in expired]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from orch_manager.authorization.lookup import find_target, names_slot, resolve
+from orch_manager.authorization.ownership import is_visible
 from orch_manager.state import task_states
 from orch_manager.state.owners import all_teams
 from orch_manager.state.queries import name_of
@@ -24,6 +25,7 @@ class LogTargets:
     """The targets of a logs request, among what the current caller may read.
 
     A name includes the earlier services with that name. Following does not include later ones.
+    A name that no service or task has may be that of a stack.
 
     Args:
         reader: the cluster state.
@@ -40,7 +42,7 @@ class LogTargets:
         self._follow = request.options.follow
         #: Limits every selector that does not have the ID of a service that the caller may read.
         self._owner = team_identity(all_teams(reader), current_call().caller.team)
-        self._stack_id = ""
+        self._stack_ids: set[str] = set()
         self._service_ids: set[str] = set()
         self._task_ids: set[str] = set()
         #: The tasks that `take` has returned.
@@ -56,7 +58,12 @@ class LogTargets:
             try:
                 self._add_target(target)
             except NotFound as error:
-                self._add_unknown(self._guesses(target), error)
+                guesses = self._guesses(target)
+                if any(is_visible(reader, stack) for stack in reader.find(Stack, name=target)):
+                    self._add_stack(target)
+                    self.selectors += guesses
+                else:
+                    self._add_unknown([*guesses, LogSelector(stack=target, owner=self._owner)], error)
 
     def _add_stack(self, reference: str) -> None:
         try:
@@ -64,7 +71,7 @@ class LogTargets:
         except NotFound as error:
             self._add_unknown([LogSelector(stack=reference, owner=self._owner)], error)
             return
-        self._stack_id = stack.id
+        self._stack_ids.add(stack.id)
         self.created_unix_ms.append(stack.meta.created_at_unix_ms)
         self.selectors.append(LogSelector(stack=name_of(stack), owner=self._owner))
         self.selectors += [LogSelector(service_id=each.id) for each in self._reader.find(Service, stack_id=stack.id)]
@@ -131,7 +138,7 @@ class LogTargets:
         """Whether a later `take` may return more tasks."""
         if not self._follow:
             return False
-        if self._stack_id and self._reader.get(Stack, self._stack_id) is not None:
+        if any(self._reader.get(Stack, stack_id) is not None for stack_id in self._stack_ids):
             return True
         if any(self._reader.get(Service, service_id) is not None for service_id in self._service_ids):
             return True
@@ -144,7 +151,7 @@ class LogTargets:
         return task.status.state > task_states.ASSIGNED
 
     def _untaken(self) -> list[Task]:
-        found = self._reader.find(Task, stack_id=self._stack_id) if self._stack_id else []
+        found = [task for stack_id in self._stack_ids for task in self._reader.find(Task, stack_id=stack_id)]
         for service_id in self._service_ids:
             found += self._reader.find(Task, service_id=service_id)
         for task_id in self._task_ids:

@@ -248,6 +248,8 @@ def test_logs_carry_their_source(tmp_path: Path) -> None:
         (["service", "scale", "web"], 1, "SERVICE=REPLICAS"),
         (["deploy", "/nowhere.yml"], 1, "cannot read /nowhere.yml"),
         (["logs", "x", "--since", "yesterday"], 1, "invalid time"),
+        (["logs", "x", "--since", "22:00"], 1, "a local time"),
+        (["logs", "x", "--since", "6h", "--until", "12h"], 1, "swap them"),
     ],
 )
 def test_usage_errors_include_advice(words: list[str], status: int, reported: str) -> None:
