@@ -35,6 +35,14 @@ services:
 volumes:
   data:
 """
+PREVIEW = """\
+services:
+  web:
+    image: test:1
+    command: [sh, -c, 'echo %s; exec sleep 1000']
+    stop_signal: KILL
+    deploy: {update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -181,3 +189,30 @@ def test_no_line_is_lost_or_repeated_in_outages(sign_in: SignIn, nodes: Playgrou
     expect(tab.text("Logs of node node-2 are")).to_be_hidden()
     expect_all_lines()
     expect(copy).to_contain_text("current")
+
+
+def test_a_preview_from_its_release_to_its_removal(sign_in: SignIn, nodes: Playground) -> None:
+    """The board has its whole name, an undone release is not offered again, and its logs are found afterwards."""
+    name = "shop-preview-1234"
+    for word in ("good", "bad"):
+        nodes.deploy(name, PREVIEW % word)
+    tab = sign_in(nodes)
+    assert tab.page.locator(".board .stack", has_text=name).evaluate("(cell) => cell.scrollWidth <= cell.clientWidth")
+    tab.go(f"stacks/{name}")
+    expect(tab.role("button", "Roll back to version 1")).to_be_visible()
+    nodes.orch("service", "rollback", f"{name}_web")
+    expect(tab.text(re.compile("Version 3, deployed.*service rollback"))).to_be_visible()
+    expect(tab.role("button", re.compile("Roll back"))).to_have_count(0)
+
+    nodes.orch("stack", "rm", name)
+    lines = tab.page.locator(".lines li > span")
+    tab.role("link", "its logs").click()
+    expect(lines).to_have_text(["good", "bad", "good"])
+    tab.go("logs")
+    expect(lines).to_have_count(0)
+    tab.role("textbox", "Removed stack or service").fill(name)
+    tab.role("button", "Show").click()
+    tab.role("searchbox", "Search the logs").fill("bad")
+    expect(lines).to_have_text(["bad"])
+    for _ in tab.variants(["390-dark"]):
+        assert not tab.flaws()

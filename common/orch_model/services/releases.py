@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from orch_model.services import effects
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import can_roll_back, has_fallback, is_waiting
 from orch_proto.objects_pb2 import (
@@ -116,6 +117,14 @@ def is_in_release(service: Service) -> bool:
 def version_has_run(version: StackVersion) -> bool:
     """Returns whether a version of a stack has services, and all of them have worked."""
     return version.outcome in _RAN and bool(version.spec.services)
+
+
+def is_same_release(one: StackVersion, other: StackVersion) -> bool:
+    """Returns whether two versions have the same services, which differ at most in their tuning."""
+    return len(one.spec.services) == len(other.spec.services) and all(
+        left.annotations.name == right.annotations.name and effects.is_only_tuned(left, right)
+        for left, right in zip(one.spec.services, other.spec.services, strict=True)
+    )
 
 
 def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[ServiceSpec]:

@@ -9,7 +9,7 @@ from orch_manager.state.objects import used_ids
 from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
 from orch_model.services import effects
-from orch_model.services.releases import version_has_run
+from orch_model.services.releases import is_same_release, version_has_run
 from orch_proto import objects_pb2 as objects
 from orch_proto.control_pb2 import StackRollback
 from orch_proto.objects_pb2 import ReleaseOutcome, Service, Stack, StackVersion
@@ -75,14 +75,6 @@ def _proven(versions: Sequence[StackVersion], latest: StackVersion) -> list[Stac
 
 def _is_stopped(spec: ServiceSpec) -> bool:
     return spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
-
-
-def is_same_release(one: StackVersion, other: StackVersion) -> bool:
-    """Returns whether two versions have the same services, which differ at most in their tuning."""
-    return len(one.spec.services) == len(other.spec.services) and all(
-        left.annotations.name == right.annotations.name and effects.is_only_tuned(left, right)
-        for left, right in zip(one.spec.services, other.spec.services, strict=True)
-    )
 
 
 def needed_ids(version: StackVersion) -> set[str]:

@@ -20,6 +20,8 @@ const SHOWN_ROUTES = 2;
 const FOLD_ABOVE = 60;
 /** The narrowest column, in pixels, that has room for a node's name and for marks side by side. */
 const WIDE_COLUMN = 48;
+/** The column of stacks grows with their names, which often differ only at the end, while nodes keep `nodeWidth`. */
+const STACK_COLUMN = { least: 92, most: 200, perLetter: 9, nodeWidth: 80 };
 const MARK_PITCH = 14;
 const FILTERS = {
   all: () => true,
@@ -97,11 +99,16 @@ function useLayout(room) {
   const zone = (node) => ({ name: node.labels.zone ?? "" });
   const list = useMemo(() => sorted(nodes).sort((a, b) => byName(zone(a), zone(b))), [nodes.value]);
   const ids = [...(hasUnplaced ? [undefined] : []), ...list.map((node) => node.id)];
+  const letters = Math.max(0, ...[...active.value.values()].map(({ stack }) => stack.length));
   return useMemo(() => {
-    const { fixedWidth } = sizeFor(room);
-    const width = Math.min(132, (room - fixedWidth) / (ids.length || 1));
-    return { ids, columns: new Map(ids.map((id, index) => [id, index])), width, isNarrow: width < WIDE_COLUMN };
-  }, [room, hasRoutes(), ids.join()]);
+    const { size, fixedWidth } = sizeFor(room);
+    const { least, most, perLetter, nodeWidth } = STACK_COLUMN;
+    const spare = size === "small" ? 0 : room - fixedWidth - nodeWidth * ids.length;
+    const stackWidth = Math.max(least, Math.min(most, least + spare, perLetter * (letters + 1)));
+    const width = Math.min(132, (room - fixedWidth - (stackWidth - least)) / (ids.length || 1));
+    const columns = new Map(ids.map((id, index) => [id, index]));
+    return { ids, columns, width, stackWidth, isNarrow: width < WIDE_COLUMN };
+  }, [room, letters, hasRoutes(), ids.join()]);
 }
 
 function Placement() {
@@ -118,7 +125,7 @@ function Placement() {
   const usage = useUsage();
   const traffic = useFigures("traffic.board", hasRoutes() ? {} : null).data?.services ?? {};
   const { size } = sizeFor(room);
-  const style = { "--width": `${layout.width}px`, "--columns": layout.ids.length };
+  const style = { "--width": `${layout.width}px`, "--columns": layout.ids.length, "--stack": `${layout.stackWidth}px` };
   const options = Object.keys(FILTERS).map((key) => [key, key]);
   const look = `board ${size} ${layout.isNarrow ? "narrow" : ""} ${hasRoutes() ? "routed" : ""}`;
   return html`<section class=${look} ref=${section} style=${style} aria-labelledby="placement">

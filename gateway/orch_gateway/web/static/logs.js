@@ -81,6 +81,7 @@ export function Logs({ target, isStack }) {
       <${Toggle} value=${!frozen} onChange=${follow}>Follow<//>
     <//>
     <${Picker} chosen=${chosen} onChange=${choose} startsOpen=${!target} />
+    ${!chosen.length && !tasks.value.has(names[0]) && html`<${ByName} onChange=${choose} />`}
     ${source && log.error && html`<${Failure} error=${log.error} />`}
     <div class="remarks warn" role="status">
       ${remarks.slice(0, REMARKS).map(remark)}
@@ -149,6 +150,20 @@ function Picker({ chosen, onChange, startsOpen }) {
       ${isOpen ? "Hide other stacks" : "Other stacks…"}
     </button>`}
   </div>`;
+}
+
+/** Only the nodes know the logs of what has been removed, so there is no list to choose from. */
+function ByName({ onChange }) {
+  function submit(event) {
+    event.preventDefault();
+    const name = event.target.elements.removed.value.trim();
+    onChange(name ? [name] : []);
+  }
+  return html`<form class="picker" onsubmit=${submit}><span>
+    <label class="dim" for="removed">Removed stack or service</label>
+    <input id="removed" type="text" placeholder="Full name" autocapitalize="none" spellcheck=${false} />
+    <button>Show</button>
+  </span></form>`;
 }
 
 /** The number of lines over time, with errors in red. */

@@ -120,7 +120,8 @@ export function Failure({ error }) {
 /** A view of something that does not exist, or that the user may not see. */
 export function Missing({ kind, name }) {
   return html`<${Heading} title="There is no ${kind} ${name}" />
-    <${Empty}>It may have been removed. The <a href="#/events">events</a> say when, and by whom.<//>`;
+    <${Empty}>It may have been removed. The <a href="#/events">events</a> say when, and by whom.
+      ${kind !== "node" && html` Nodes may still have <a href=${link("logs", name)}>its logs</a>.`}<//>`;
 }
 
 /** The `orch` command for something. A click selects all of it. */

@@ -17,7 +17,7 @@ const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 export function RollBackStack({ stack }) {
   const version = stack.versions.slice(1).find((each) => each.hasRun)?.number;
   // After a rollback, that may be the version which the user has just given up. The history has them all.
-  if (!version || stack.versions[0].restored) return null;
+  if (!version || stack.isRolledBack) return null;
   const label = `Roll back to version ${version}`;
   return html`<${ActionButton} action="rollback-stack" name=${stack.name} version=${version} label=${label} />`;
 }

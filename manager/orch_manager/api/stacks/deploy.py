@@ -37,7 +37,7 @@ from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.service_outcomes import retry_if_unwell
-from orch_manager.releases.stack_versions import is_same_release, last_that_ran
+from orch_manager.releases.stack_versions import last_that_ran
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import copy_of
@@ -47,7 +47,7 @@ from orch_model.limits import stack_size_problems
 from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import partner_of
-from orch_model.services.releases import is_paused_by_failure, version_has_run
+from orch_model.services.releases import is_paused_by_failure, is_same_release, version_has_run
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange

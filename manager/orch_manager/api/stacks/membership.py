@@ -31,6 +31,7 @@ _STEPS: Final[dict[type[_Member], DeployStep]] = {
     Service: DeployStep.SERVICES,
 }
 _MESSAGE: Final = "changed outside orch deploy"
+_ROLLBACK_MESSAGE: Final = "service rollback"
 
 
 def current_author() -> str:
@@ -134,7 +135,7 @@ class StackMembership:
             version = snapshot(transaction, stack.id, stack.annotations.name)
             version.number = series.version
             version.author = request.author
-            version.message = _MESSAGE
+            version.message = _ROLLBACK_MESSAGE if request.is_rollback else _MESSAGE
             version.is_piecemeal = True
             version.keeps_retiring = stack.current.keeps_retiring
             push_version(transaction, stack, version)
