@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-import time
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -32,12 +32,20 @@ def build_display(style: str) -> Iterator[Callable[[BuildEvent], None] | None]:
 
 
 class BriefBuildLog:
-    """Prints a line for each step that has run, and the last output of one that fails."""
+    """Prints a line for each step that has run, and the last output of one that fails.
 
-    def __init__(self) -> None:
+    Every `interval_s` seconds until it is closed, it names the steps that still run, even if they are silent.
+    """
+
+    def __init__(self, interval_s: float = SIGN_OF_LIFE_S) -> None:
         self._titles: dict[int, str] = {}
         self._output: dict[int, deque[BuildEvent]] = {}
-        self._printed_s = time.monotonic()
+        self._closed = threading.Event()
+        threading.Thread(target=self._name_running_steps, args=(interval_s,), daemon=True).start()
+
+    def close(self) -> None:
+        """Ends the periodic lines."""
+        self._closed.set()
 
     def show(self, event: BuildEvent) -> None:
         """Shows an event, or keeps it until its step ends."""
@@ -46,22 +54,24 @@ class BriefBuildLog:
             self._titles[step] = event.text
         elif event.kind is BuildEventKind.OUTPUT:
             self._output.setdefault(step, deque(maxlen=_FAILURE_LINES)).append(event)
-            if time.monotonic() - self._printed_s >= SIGN_OF_LIFE_S:
-                self._print(plain_line(event))
         elif event.kind in (BuildEventKind.DONE, BuildEventKind.CACHED, BuildEventKind.FAILED):
             title = f"#{step} {self._titles.pop(step, '')}"
             output = self._output.pop(step, ())
             if event.kind is BuildEventKind.FAILED:
-                self._print(title, *map(plain_line, (*output, event)))
+                _print_line(title)
+                for each in (*output, event):
+                    _print_event(each)
             elif event.kind is BuildEventKind.DONE:
-                self._print(f"{title} ({event.elapsed_s:.1f}s)")
+                _print_line(f"{title} ({event.elapsed_s:.1f}s)")
         else:
-            self._print(plain_line(event))
+            _print_event(event)
 
-    def _print(self, *lines: str) -> None:
-        self._printed_s = time.monotonic()
-        for line in lines:
-            _print_line(line)
+    def _name_running_steps(self, interval_s: float) -> None:
+        while not self._closed.wait(interval_s):
+            for step, title in self._titles.copy().items():
+                _print_line(f"#{step} {title} is still running")
+                if output := self._output.get(step):
+                    _print_event(output[-1])
 
 
 class StackBuildDisplay:
@@ -79,7 +89,7 @@ class StackBuildDisplay:
             case BuildStatus(build=build, has_ended=False):
                 print(f"Building {build.image} from {without_credentials(build.context)}", file=sys.stderr, flush=True)
                 if self._is_brief:
-                    self._show_event = BriefBuildLog().show
+                    self._show_event = self._current.enter_context(closing(BriefBuildLog())).show
                 else:
                     self._show_event = self._current.enter_context(build_display("auto"))
             case BuildStatus():

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 import io
+from contextlib import closing
 from operator import itemgetter
 
 import pytest
 
+from cluster.playground_driver import wait_for
 from orch import BuildEvent, BuildEventKind
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch_cli.errors import UsageError
@@ -252,4 +254,12 @@ def test_a_brief_build_shows_only_the_output_of_a_failure(capsys: pytest.Capture
     for step, end in enumerate((BuildEventKind.CACHED, BuildEventKind.DONE, BuildEventKind.FAILED)):
         for kind, text in ((BuildEventKind.STARTED, "RUN"), (BuildEventKind.OUTPUT, "words"), (end, "exit 1")):
             log.show(BuildEvent(kind=kind, step=step, text=text))
+    log.close()
     assert capsys.readouterr().err.splitlines() == ["#1 RUN (0.0s)", "#2 RUN", "#2 0.000 words", "#2 ERROR: exit 1"]
+
+
+def test_a_brief_build_names_a_step_that_hangs(capsys: pytest.CaptureFixture[str]) -> None:
+    """Otherwise the log of a pipeline that times out would not say where."""
+    with closing(BriefBuildLog(interval_s=0.05)) as log:
+        log.show(BuildEvent(kind=BuildEventKind.STARTED, step=1, text="RUN make"))
+        wait_for(lambda: "#1 RUN make is still running" in capsys.readouterr().err, "the step to be named")
