@@ -12,7 +12,7 @@ from typing import Final
 from orch_manager.api.log_notices import PLAIN_NAME, Summaries, asks_for_history, may_have_logs, node_notice
 from orch_manager.api.log_targets import LogTargets
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.relay.log_merge import LineMerger
+from orch_manager.relay.log_merge import WINDOW_S, LineMerger
 from orch_manager.store.store import Store
 from orch_model.access.paths import is_task_id
 from orch_model.compatibility import KEPT_LOGS_PROTOCOL_VERSION, is_older_than
@@ -59,7 +59,9 @@ class LogStream:
         self._term = store.engine.status().term
         #: Holds the lines of nodes, the ID of each node whose stream has ended, and None when there may be new tasks.
         self._queue = asyncio.Queue[tuple[str, list[LogLine]] | str | None](maxsize=_QUEUE_BATCHES)
-        self._merger = LineMerger()
+        # A node with many logs may take seconds to find its first match.
+        is_search = bool(options.grep) and not options.follow
+        self._merger = LineMerger(window_s=defaults.LOG_SILENCE_MS / 1000 if is_search else WINDOW_S)
         self._jobs: set[asyncio.Task[None]] = set()
         self._other_nodes = asyncio.Semaphore(_OTHER_NODES)
         self._first_tasks = self._new_tasks()

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from orch_proto.node_pb2 import LogLine
 
-#: How long a line waits for older lines from other nodes.
 WINDOW_S: Final = 1.0
 #: The buffer limits, above which the oldest lines are released immediately.
 _HELD_LINES: Final = 10_000
@@ -31,14 +30,16 @@ class LineMerger:
 
     Args:
         now_s: returns monotonic seconds.
+        window_s: how long a line waits for older lines from other nodes.
     """
 
-    def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, now_s: Callable[[], float] = time.monotonic, window_s: float = WINDOW_S) -> None:
         #: How many streams of each node are open.
         self._open: Counter[str] = Counter()
         #: The time of each node's newest line.
         self._newest_ns: dict[str, int] = {}
         self._now_s = now_s
+        self._window_s = window_s
         self._sequence = 0
         self._held: list[_HeldLine] = []
         self._held_bytes = 0
@@ -54,7 +55,7 @@ class LineMerger:
 
     def add(self, node_id: str, lines: Iterable[LogLine]) -> None:
         """Buffers lines from a node."""
-        due_s = self._now_s() + WINDOW_S
+        due_s = self._now_s() + self._window_s
         for line in lines:
             self._sequence += 1
             self._held_bytes += len(line.line)

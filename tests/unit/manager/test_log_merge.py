@@ -27,3 +27,15 @@ def test_long_lines_do_not_pile_up() -> None:
     merger.add_stream("silent")
     merger.add("liar", [LogLine(timestamp_unix_ns=99 - number, line=bytes(1 << 20)) for number in range(20)])
     assert len(merger.take()) == 4
+
+
+def test_a_longer_window_keeps_a_slow_search_in_order() -> None:
+    now_s = 0.0
+    merger = LineMerger(lambda: now_s, window_s=10)
+    merger.add_stream("slow")
+    merger.add("fast", [LogLine(timestamp_unix_ns=2)])
+    now_s = 9
+    assert not merger.take()
+    merger.add("slow", [LogLine(timestamp_unix_ns=1)])
+    merger.finish("slow")
+    assert [line.timestamp_unix_ns for line in merger.take()] == [1, 2]
