@@ -79,6 +79,21 @@ def test_an_outage_is_named_and_announced_once(own_lab: Lab, hook: Receiver, nam
         assert site.post(PAGE, b"").status == 200
 
 
+@pytest.mark.promise
+def test_failing_requests_and_a_full_disk_are_named(own_lab: Lab) -> None:
+    """Every task runs and is healthy, so only the figures show these two."""
+    errors, disk = OUTAGES["errors"], OUTAGES["disk"]
+    shop = Shop(own_lab)
+
+    def names_both() -> bool:
+        time.sleep(2)  # each look starts a process
+        found = problems(shop.cluster)
+        return all(re.search(each.named_as, found) for each in (errors, disk))
+
+    with visitors(shop.deploy()), errors.cause(shop), disk.cause(shop):
+        wait_for(names_both, "both problems", 150)
+
+
 def busy_stack(version: int) -> str:
     """Returns an autoscaled site, and one with a single replica that is frozen for its backups."""
     autoscale = {"min": 1, "max": 3, "requests": 4, "calm_period": "30s"}
