@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from orch_agent.observability.request_history import RequestHistory
-from orch_model.usage import RESPONSE_BOUNDS_MS, request_columns
+from orch_model.usage import request_columns
 from orch_proto import defaults
 from orch_proto.node_pb2 import UsageCall
+from unit.agent.request_steps import counts
 
 HOUR = 3_600_000
 START = 1_800_000_000_000
-
-
-def counts(requests: int, errors: int, bound_ms: float) -> list[int]:
-    """Returns a step whose responses are all in one bucket."""
-    return [requests, errors, *(requests if each == bound_ms else 0 for each in RESPONSE_BOUNDS_MS)]
 
 
 def totals(history: RequestHistory, service: str) -> list[float]:

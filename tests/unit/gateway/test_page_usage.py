@@ -25,7 +25,7 @@ from orch_support.clock import now_unix_ms
 from polling import until
 from simulation.many_nodes import STEP_MS, SimulatedCluster
 from simulation.wire_agent import web_stack
-from unit.agent.test_request_history import counts
+from unit.agent.request_steps import counts
 
 pytestmark = pytest.mark.slow
 READER = orch.Principal("eve", orch.UserRole.READ)
