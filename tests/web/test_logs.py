@@ -181,11 +181,11 @@ def test_no_line_is_lost_or_repeated_in_outages(sign_in: SignIn, nodes: Playgrou
     expect(tab.text("Logs of node node-2 are")).to_be_visible()
     expect(copy).to_contain_text("unreachable")
     searching, matches = open_logs(sign_in, nodes, "shop_count")
-    searching.role("searchbox", "Search the logs").fill("1")
+    searching.role("searchbox", "Search the logs").fill("10")  # It is rare enough for all matches to be drawn.
     expect(searching.text("No line matches.")).to_be_visible()
     expect(searching.text("Logs of node node-2 are")).to_be_visible()
     nodes.recover()
-    expect(matches.first).to_have_text("1")
+    expect(matches.first).to_have_text("10")
     expect(tab.text("Logs of node node-2 are")).to_be_hidden()
     expect_all_lines()
     expect(copy).to_contain_text("current")
