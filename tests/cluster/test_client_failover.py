@@ -71,8 +71,9 @@ def test_commands_survive_the_loss_of_the_leader(
         deploy = start("deploy", "remote", "deploy", healthy_cluster.file(STACK))
         shows("deploy", "health check")
         start("local", local, "deploy", healthy_cluster.file(STACK))
-        start("logs", "remote", "logs", "-f", "--raw", "gate_web")
-        start("forwarded", follower, "logs", "-f", "--raw", "gate_web")
+        service_id = healthy_cluster.services()["gate_web"].id  # its name also has the logs of earlier tests
+        start("logs", "remote", "logs", "-f", "--raw", service_id)
+        start("forwarded", follower, "logs", "-f", "--raw", service_id)
         session = start("exec", local, "exec", "gate_web", "sh", "-c", "echo 0; sleep 1000")
         for name, text in (("local", "0/1"), ("logs", "0\n"), ("forwarded", "0\n"), ("exec", "0\n")):
             shows(name, text)

@@ -13,6 +13,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import deepcopy
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -27,6 +28,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import SetTeamRequest
+from orch_proto.dispatcher_pb2 import RelayDown
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec, Team
 from orch_rpc.caller_categories import Callers
@@ -60,8 +62,16 @@ class ObservedWorld(World):
     """Records what a call returns, and what it makes the manager relay to the node."""
 
     output_text = ""
+    _team = ""
 
     def _record(self, message: Any) -> None:
+        if self._team and isinstance(message, RelayDown):
+            message = deepcopy(message)
+            for selector in message.call.logs.selectors:
+                if selector.owner.startswith(f"{self._team}/"):
+                    selector.Clear()  # It finds only the team's own logs, whatever the caller has named.
+                elif not selector.service_id:
+                    self.problems.append(f"team {self._team} reads logs without regard to their owner: {selector}")
         self.output_text += message.SerializeToString().decode("latin-1")
 
     async def serve(self, method: str, context: Context) -> str:
@@ -72,6 +82,7 @@ class ObservedWorld(World):
     async def ask(self, user: tuple[str, UserRole, str], method: str, request: Any) -> str:
         """Returns a call's error, or an empty string."""
         context, self.output_text = UserContext(user), ""
+        _, _, self._team = user
         context.send(request)
         context.requests.put_nowait(END_OF_STREAM)
         with suppress(TimeoutError):
