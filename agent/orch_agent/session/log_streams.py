@@ -57,6 +57,8 @@ class LogStreams:
                 forwarding.result()
                 await client.send(calls.RelayOutput(result=calls.RelayResult()))
                 await client.finish(listening)
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None  # The relay tells a lost stream from a fault by its type.
         finally:
             listening.cancel()
             forwarding.cancel()

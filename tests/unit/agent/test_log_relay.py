@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
+import pytest
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.logs.log_retention import Retention
@@ -90,3 +91,17 @@ def test_following_an_idle_task_ends_on_disconnect(tmp_path: Path) -> None:
         await context.write(RelayDown(input=RelayInput(cancel=True)))
 
     serve_logs(tmp_path, briefly, asyncio.Event(), follow=True)
+
+
+def test_a_lost_stream_is_not_wrapped_in_another_error(tmp_path: Path) -> None:
+    """The relay would take it for a fault, and log a traceback for each client that leaves early."""
+
+    async def send(_output: RelayOutput) -> None:
+        raise asyncio.InvalidStateError
+
+    write_log(tmp_path, 1)
+    store = LogStore(tmp_path, Retention(), "cluster", dict, lambda _key: True)
+    logs = LogStreams(cast("Any", lambda: SimpleNamespace(id="n", hostname="one")), store, AssignedObjects, {})
+    client = cast("Any", SimpleNamespace(send=send, next_input=asyncio.Event().wait))
+    with pytest.raises(asyncio.InvalidStateError):
+        asyncio.run(logs.serve(LogsCall(task_ids=["t"], wants_summary=True), client, ""))
