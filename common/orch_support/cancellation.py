@@ -8,8 +8,8 @@ retries would then run for ever.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager, suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -90,3 +90,13 @@ class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
                 with suppress(asyncio.CancelledError):
                     await asyncio.sleep(0)
                 raise
+
+
+@asynccontextmanager
+async def first_error_group() -> AsyncIterator[TaskGroup]:
+    """Yields a task group that raises its first error as it is, for callers that tell errors apart by their type."""
+    try:
+        async with TaskGroup() as group:
+            yield group
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None

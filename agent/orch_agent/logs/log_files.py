@@ -9,9 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
+from orch_runtime.log_expiry import EXPIRY_FILE
+
 #: Holds the longest record, and fits into a processor's cache.
 READ_BYTES = 256 * 1024
 _OPEN_ATTEMPTS: Final = 20
+#: This much of a record's end has its time.
+_TIME_BYTES: Final = 40
 
 
 class Block(NamedTuple):
@@ -23,6 +27,13 @@ class Block(NamedTuple):
     def records(self) -> list[bytes]:
         """Returns the records, unparsed."""
         return self.data.split(b"\n")[:-1]
+
+
+class TimeSpan(NamedTuple):
+    """The lines of a log that were written after one time, and up to another."""
+
+    after_unix_ms: int
+    until_unix_ms: int
 
 
 def log_files(path: Path) -> list[Path]:
@@ -49,11 +60,22 @@ class LogReader:
     """Reads a log sequentially, across rotated files and as it grows.
 
     The reader keeps its current file open, so a slow reader continues where it left off even after the file is renamed.
-    It misses any files that were deleted before it reached them.
+    It misses any files that were deleted before it reached them, and records that in `loss`.
+
+    Args:
+        path: the log's newest file.
+        announced: what the caller was told that the log has. Without it, no loss is recorded.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, announced: TimeSpan | None = None) -> None:
         self.path = path
+        self._announced = announced
+        #: The lines up to this time have been read, or are known to be lost.
+        self._passed_unix_ms = announced.after_unix_ms if announced else 0
+        #: The lines that it has missed since the caller reset this.
+        self.loss: TimeSpan | None = None
+        #: The bytes before `_offset`. They change when the file is emptied and filled again.
+        self._last_bytes = b""
         self._handle: BinaryIO | None = None
         #: The number that the current file had when it was last seen.
         self._number = 0
@@ -85,6 +107,7 @@ class LogReader:
                 if self._open(number, lambda: self._inode(number) == status.st_ino):  # noqa: B023 -- called at once
                     self._offset = status.st_size - distance_bytes
                     self._offset += self.peek(0, READ_BYTES).find(b"\n") + 1
+                    self._remember_last_bytes()
                 return
             distance_bytes -= status.st_size
 
@@ -95,21 +118,50 @@ class LogReader:
     def skip(self, size_bytes: int) -> None:
         """Moves ahead in the current file."""
         self._offset += size_bytes
+        self._remember_last_bytes()
         self.passed_bytes += size_bytes
 
     def read(self) -> Block | None:
         """Returns the next records, or None if no more are available yet."""
         while True:
-            if block := self._read_block():
-                return block
-            if self._handle is not None and self._is_current(0):
-                if os.fstat(self._handle.fileno()).st_size >= self._offset:
+            if self._handle is not None:
+                if self._was_emptied():
+                    self._offset, self._last_bytes = 0, b""
+                    self._record_loss()
+                if block := self._read_block():
+                    return block
+                is_newest = self._is_current(0)
+                status = os.fstat(self._handle.fileno())
+                if block := self._read_block():  # The file may have grown just before it was rotated.
+                    return block
+                self._passed_unix_ms = max(self._passed_unix_ms, status.st_mtime_ns // 1_000_000)
+                if is_newest:
                     return None
-                self._offset = 0  # A log that is limited to one file is truncated when it is full.
-            elif block := self._read_block():  # The file may have grown just before it was rotated.
-                return block
-            elif not self._open_next_file():
+            has_next = self._open_next_file()
+            self._record_loss()
+            if not has_next:
                 return None
+
+    def _remember_last_bytes(self) -> None:
+        count = min(self._offset, _TIME_BYTES)
+        # If the file has just been emptied, the padding makes the next comparison fail.
+        self._last_bytes = self.peek(-count, count).ljust(count, b"\0")
+
+    def _was_emptied(self) -> bool:
+        """A log with a single file is truncated to make room."""
+        count = len(self._last_bytes)
+        return self.peek(-count, count) != self._last_bytes
+
+    def _record_loss(self) -> None:
+        if self._announced is None:
+            return
+        try:
+            expired_ms = self.path.with_name(EXPIRY_FILE).stat().st_mtime_ns // 1_000_000
+        except FileNotFoundError:
+            expired_ms = 0 if self.path.parent.exists() else self._announced.until_unix_ms
+        if expired_ms > self._passed_unix_ms:
+            self.loss = TimeSpan(self.loss.after_unix_ms if self.loss else self._passed_unix_ms, expired_ms)
+            self._passed_unix_ms = expired_ms
 
     def _read_block(self) -> Block | None:
         data = self.peek(0, READ_BYTES)
@@ -156,6 +208,7 @@ class LogReader:
             return False
         self.close()
         self._handle, self._number, self._offset = handle, number, 0
+        self._last_bytes = b""
         return True
 
     def _list(self) -> dict[int, os.stat_result]:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from orch_agent.logs.log_files import TimeSpan
 from orch_agent.logs.log_origin import LogOrigin, Selectors
 from orch_agent.logs.log_store import KeptLog, LogStore
 from orch_agent.logs.log_times import CLOCK_STEP_S
@@ -23,6 +24,8 @@ class FoundLog(NamedTuple):
     path: Path
     origin: LogOrigin
     is_open: bool
+    #: The lines that it had when it was found.
+    span: TimeSpan
 
 
 class FoundLogs(NamedTuple):
@@ -60,7 +63,8 @@ def find_logs(
         group: object = slot if slot in slots else (kept.origin.service_name, None)
         if not selectors.matching(kept.origin):
             group = key  # It was asked for on its own.
-        selected = FoundLog(tasks[key].id if key in tasks else key, store.path(key), kept.origin, kept.is_open)
+        span = TimeSpan(kept.expired_unix_ms, _last_write_ms(kept))
+        selected = FoundLog(tasks[key].id if key in tasks else key, store.path(key), kept.origin, kept.is_open, span)
         groups.setdefault(group, []).append(selected)
     expiries = [(kept.origin, kept.expired_unix_ms) for kept in found.values()]
     # A task can outlive its log, for example that of a monthly job.

@@ -9,7 +9,7 @@ from contextlib import ExitStack, aclosing, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from orch_agent.logs.log_files import LogReader, log_files
+from orch_agent.logs.log_files import LogReader, TimeSpan, log_files
 from orch_agent.logs.log_records import LogEntry, parse_record
 from orch_agent.logs.log_selection import Selection, TailMemory
 from orch_agent.logs.log_turns import after_turn, in_turns
@@ -40,7 +40,11 @@ def last_output(path: Path) -> str:
 
 
 async def stream_records(
-    path: Path, options: LogsOptions, is_finished: asyncio.Event | None, client: str = ""
+    path: Path,
+    options: LogsOptions,
+    is_finished: asyncio.Event | None,
+    client: str = "",
+    announced: TimeSpan | None = None,
 ) -> AsyncGenerator[list[LogEntry]]:
     """Yields matching records in chunks. With ``follow``, continues until the container's output ends.
 
@@ -49,8 +53,9 @@ async def stream_records(
         options: selects the records.
         is_finished: set when the container stops writing. None if it has already exited.
         client: who asks. All readers of a client share its turns, and its memory for tails.
+        announced: what the log had when it was found. Lines that expire later, unread, cause a notice.
     """
-    reader = LogReader(path)
+    reader = LogReader(path, announced)
     selection = Selection(reader, options, _tail_memory.setdefault(client, TailMemory()))
     try:
         async for chunk in in_turns(client, selection.existing(will_follow=options.follow and is_finished is not None)):

@@ -13,6 +13,7 @@ from orch_agent.logs.log_records import LineJoiner, LogEntry, parse_record
 from orch_agent.logs.log_search import LineFinder, long_records
 from orch_agent.logs.log_times import TimeRange
 from orch_agent.logs.log_turns import Steps
+from orch_model.log_losses import asks_for_history, time_after
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions
 from orch_support.loggers import report_damage
@@ -56,7 +57,7 @@ class Selection:
         """Yields the lines that exist now."""
         count = self._options.tail_lines
         if count < 0:
-            yield from self._to_end()
+            yield from self._with_losses(self._to_end())
             yield from self.unfinished(may_continue=will_follow)
             return
         late_bytes = yield from self._bytes_after_range()
@@ -74,6 +75,9 @@ class Selection:
                     tail.add(entry)
                 yield None
             if is_whole or not count or tail.lines >= count + TAIL_SPARE_LINES:
+                if not asks_for_history(self._options):
+                    self._reader.loss = None
+                yield from self._loss_notice()
                 yield from tail.entries()
                 tail.clear()
                 return
@@ -83,13 +87,30 @@ class Selection:
     def fresh(self) -> Steps:
         """Yields the lines that were written since the last read, or a notice and the newest `backlog_lines`."""
         if not self._options.backlog_lines:
-            return self._to_end()
-        return self._newest_matches() if self._options.grep else self._newest_records()
+            return self._with_losses(self._to_end())
+        return self._with_losses(self._newest_matches() if self._options.grep else self._newest_records())
 
     def unfinished(self, *, may_continue: bool) -> Iterator[LogEntry]:
         """Yields the lines that have no end yet. A search waits for it, because the text may span both parts."""
         if not (may_continue and self._options.grep):
             yield from filter(self._is_wanted, self._joiner.flush())
+
+    def _with_losses(self, steps: Steps) -> Steps:
+        for step in steps:
+            if self._reader.loss:
+                yield from self._loss_notice()
+            yield step
+        yield from self._loss_notice()
+
+    def _loss_notice(self) -> Steps:
+        """Yields a notice if the reader has missed lines of the time range since the last one."""
+        loss, self._reader.loss = self._reader.loss, None
+        if loss is None or loss.until_unix_ms < self._options.since_unix_ms:
+            return
+        if 0 < self._options.until_unix_ms < loss.after_unix_ms:
+            return
+        text = f"some lines from before {time_after(loss.until_unix_ms)} expired before they could be read"
+        yield LogEntry(loss.until_unix_ms * 1_000_000, "orch", text.encode())
 
     def _bytes_after_range(self) -> Generator[None, None, int]:
         """Estimates how much of the log's end is too new for a tail. A search parses little, and needs no estimate."""

@@ -23,7 +23,7 @@ from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.objects_pb2 import Task
 from orch_rpc.batching import log_batches
-from orch_support.cancellation import TaskGroup
+from orch_support.cancellation import first_error_group
 from orch_support.waiting import wait_for_event
 
 _PULSE_S = defaults.LOG_SILENCE_MS / 5000
@@ -57,8 +57,6 @@ class LogStreams:
                 forwarding.result()
                 await client.send(calls.RelayOutput(result=calls.RelayResult()))
                 await client.finish(listening)
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None  # The relay tells a lost stream from a fault by its type.
         finally:
             listening.cancel()
             forwarding.cancel()
@@ -76,7 +74,7 @@ class LogStreams:
             if call.options.follow and controller is not None and not controller.output_closed.is_set():
                 followed[task_id] = controller.output_closed
         is_read = asyncio.Event()
-        async with TaskGroup() as group:
+        async with first_error_group() as group:
             if call.wants_summary:
                 await client.send(calls.RelayOutput(log_lines=calls.LogLines(summary=found.summary)))
                 group.create_task(_send_signs_of_life(client, is_read))
@@ -131,7 +129,7 @@ class _Answer:
         """Yields a log's lines in chunks. With `output_closed`, it follows the log until that is set."""
         options = copy.deepcopy(self.options)
         options.tail_lines = tail_lines
-        async for records in stream_records(log.path, options, output_closed, self.caller):
+        async for records in stream_records(log.path, options, output_closed, self.caller, log.span):
             yield [
                 calls.LogLine(
                     task_id=log.task_id,

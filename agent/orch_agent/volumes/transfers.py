@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -23,7 +23,7 @@ from orch_images.tar.writer import END_OF_ARCHIVE
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.backups_pb2 import BackupSource
-from orch_support.cancellation import TaskGroup
+from orch_support.cancellation import first_error_group
 from orch_support.fair_share import FairSlots
 
 _EXIT_TIMEOUT_S: Final = 60.0
@@ -48,16 +48,6 @@ async def _next_report(helper: HelperProcess, client: ClientStream) -> calls.Vol
             phase=calls.ImageTransfer.Phase.Value(message.phase), done_bytes=message.done_bytes
         )
         await client.send(calls.RelayOutput(image_transfer=transfer))
-
-
-@asynccontextmanager
-async def _tasks() -> AsyncIterator[TaskGroup]:
-    """Yields a task group that raises its first exception as it is."""
-    try:
-        async with TaskGroup() as group:
-            yield group
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
 
 
 @dataclass(slots=True)
@@ -118,7 +108,7 @@ class VolumeTransfers:
             await inputs.next("proceed")
             await require_intact()
             helper.send(Proceed())
-            async with _tasks() as group:
+            async with first_error_group() as group:
                 packing = group.create_task(_outcome(_next_report(helper, client)), name="volume-pack")
                 # The last chunk waits for the checks, so that a failed archive lacks its end marker.
                 held = b""
@@ -150,7 +140,7 @@ class VolumeTransfers:
                 await client.send(ready)
                 await self._restore(call, staged, client, inputs)
             else:
-                async with _start(Unpack, staged, exact=call.exact) as helper, _tasks() as group:
+                async with _start(Unpack, staged, exact=call.exact) as helper, first_error_group() as group:
                     await client.send(ready)  # only now, because a move then stops the volume's users
                     group.create_task(_feed(inputs, helper.input), name="volume-unpack")
                     await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))

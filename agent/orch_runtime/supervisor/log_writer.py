@@ -34,10 +34,17 @@ _UNFINISHED = re.compile(rb"(\r|[\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\
 _ROUNDS = 16
 _TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
+#: A log stops growing when less than both of these is free. A running agent makes room well before that.
+_RESERVE_SHARE = 0.05
+_RESERVE_BYTES = 1 << 30
+_DISK_CHECK_BYTES = 1 << 20
 
 
 class LogFile:
-    """An append-only file of records that is rotated by size."""
+    """An append-only file of records that is rotated by size.
+
+    On a nearly full disk, it is rotated early and replaces its oldest file. So logs leave room without an agent too.
+    """
 
     def __init__(self, path: str, max_bytes: int, max_files: int) -> None:
         self._path = path
@@ -45,6 +52,7 @@ class LogFile:
         self._max_files = max(max_files, 1)
         self._fd = -1
         self._size = 0
+        self._unchecked_bytes = 0
         # Whether a full disk truncated the last line. It needs a newline before the next record so that readers can
         # skip it.
         self._is_torn = False
@@ -55,17 +63,31 @@ class LogFile:
         self._size = os.fstat(self._fd).st_size
         self._is_torn = self._size > 0 and os.pread(self._fd, 1, self._size - 1) != b"\n"
 
+    def _is_disk_nearly_full(self) -> bool:
+        disk = os.fstatvfs(self._fd)
+        return disk.f_bavail < disk.f_blocks * _RESERVE_SHARE and disk.f_bavail * disk.f_frsize < _RESERVE_BYTES
+
+    def _files_to_keep(self) -> int:
+        if not self._is_disk_nearly_full():
+            return self._max_files
+        count = 2  # With only one, each rotation would lose the newest lines.
+        while os.path.exists(f"{self._path}.{count}"):
+            count += 1
+        return min(count, self._max_files)
+
     def _rotate(self) -> None:
+        count = self._files_to_keep()
         self.close()
-        mark_expired(self._path if self._max_files == 1 else f"{self._path}.{self._max_files - 1}")
-        for number in range(self._max_files - 1, 0, -1):
+        self._unchecked_bytes = 0
+        mark_expired(self._path if count == 1 else f"{self._path}.{count - 1}")
+        for number in range(count - 1, 0, -1):
             older = f"{self._path}.{number}"
             newer = self._path if number == 1 else f"{self._path}.{number - 1}"
             try:
                 os.rename(newer, older)
             except FileNotFoundError:
                 continue
-        if self._max_files == 1:
+        if count == 1:
             os.truncate(self._path, 0)
         self._open()
 
@@ -98,6 +120,10 @@ class LogFile:
             try:
                 if self._fd < 0:
                     self._open()
+                if self._unchecked_bytes >= _DISK_CHECK_BYTES:
+                    self._unchecked_bytes = 0
+                    if self._is_disk_nearly_full():
+                        self._rotate()
                 position = self._end_of_fitting(lines, start)
                 if position == start:
                     self._rotate()
@@ -105,6 +131,7 @@ class LogFile:
                 chunk = b"".join([b"\n" if self._is_torn else b"", *lines[start:position]])
                 written = os.write(self._fd, chunk)
                 self._size += written
+                self._unchecked_bytes += written
                 self._is_torn = written < len(chunk) and chunk[written - 1 : written] != b"\n"
                 dropped += chunk.count(b"\n", written)
             except OSError:

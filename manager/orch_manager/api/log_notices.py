@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import time
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
 from orch_manager.api.log_targets import LogTargets
 from orch_manager.state.queries import name_of
+from orch_model.log_losses import asks_for_history, time_after
 from orch_proto import defaults
 from orch_proto.node_pb2 import LOG_NOTICE_EXPIRED, LogLine, LogNotice, LogsOptions, LogSummary
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
@@ -25,11 +25,6 @@ def node_notice(kind: LogNotice.ValueType, node: Node, problem: str) -> LogLine:
     name = node.description.hostname or node.id
     text = f"logs of node {name} {problem}"
     return LogLine(notice=kind, node_id=node.id, node_hostname=name, stream="orch", line=text.encode())
-
-
-def asks_for_history(options: LogsOptions) -> bool:
-    """Returns whether a caller would miss old lines. One who wants only a tail would not."""
-    return bool(options.tail_lines < 0 or options.since_unix_ms or options.until_unix_ms or options.grep)
 
 
 def may_have_logs(node: Node, targets: LogTargets, options: LogsOptions, now_ms: int) -> bool:
@@ -90,9 +85,7 @@ class Summaries:
 
 
 def _expiry_notice(service_name: str, until_ms: int) -> LogLine:
-    # It is rounded up, so that it works as the --since of a complete answer.
-    when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(until_ms // 1000 + 1))
-    text = f"some lines of {service_name} from before {when} have expired"
+    text = f"some lines of {service_name} from before {time_after(until_ms)} have expired"
     return LogLine(
         notice=LOG_NOTICE_EXPIRED,
         service_name=service_name,

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from orch_manager.api.log_notices import PLAIN_NAME, Summaries, asks_for_history, may_have_logs, node_notice
+from orch_manager.api.log_notices import PLAIN_NAME, Summaries, may_have_logs, node_notice
 from orch_manager.api.log_targets import LogTargets
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.log_merge import WINDOW_S, LineMerger
@@ -17,6 +17,7 @@ from orch_manager.store.store import Store
 from orch_model.access.paths import is_task_id
 from orch_model.compatibility import KEPT_LOGS_PROTOCOL_VERSION, is_older_than
 from orch_model.log_cursor import LogCursor
+from orch_model.log_losses import asks_for_history
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import LogsRequest
