@@ -37,7 +37,7 @@ from orch_proto.backups_pb2 import (
 )
 from orch_proto.objects_pb2 import Cluster, Node, Service, Volume
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
-from orch_support.cancellation import TaskGroup
+from orch_support.cancellation import first_error_group
 
 _SETTINGS_ID: Final = "backups"
 _SET: Final = "cannot set the backup target"
@@ -198,12 +198,9 @@ async def _on_each(node_ids: Sequence[str], test: Callable[[str], Awaitable[None
         for node_id in waiting:
             await test(node_id)
 
-    try:
-        async with TaskGroup() as group:
-            for _ in node_ids[:_NODES_AT_ONCE]:
-                group.create_task(work(), name="backup-target-test")
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+    async with first_error_group() as group:
+        for _ in node_ids[:_NODES_AT_ONCE]:
+            group.create_task(work(), name="backup-target-test")
 
 
 def _is_continued(reader: StoreReader, settings: BackupSettings, states: Sequence[SavedBackup]) -> bool:
