@@ -36,16 +36,13 @@ from orch._deployments import (
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
-from orch._registries import local_logins
 from orch._services import APPLY_TIMEOUT_S, Services
+from orch._stack_apply import apply_confirmed, apply_request, build_grants, not_granted
 from orch._stack_files import load_stack
 from orch._stack_volumes import list_stack_volumes, remove_stack_volumes
 from orch._tasks.handle import Tasks
 from orch_compose.loaded_stack import LoadedStack
-from orch_model.access.privileges import PRIVILEGED
 from orch_model.builds.events import BuildEvent
-from orch_model.builds.spec import Build
-from orch_model.limits import stack_size_problems
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
@@ -53,7 +50,6 @@ from orch_proto.control_pb2 import (
     CHANGE_KIND_REMOVE,
     CHANGE_KIND_UPDATE,
     ApplyStackRequest,
-    ApplyStackResponse,
     DiffStackRequest,
     DiffStackResponse,
     Grant,
@@ -74,15 +70,12 @@ from orch_proto.types_pb2 import (
 )
 from orch_rpc.errors import (
     FailedPrecondition,
-    InvalidArgument,
     NotFound,
-    OutcomeUnknown,
     Unavailable,
     rpc_errors,
 )
 from orch_support.clock import now_unix_ms
 
-_SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
 _PRUNE_TIMEOUT_S: Final = defaults.DEPLOY_PRUNE_WAIT_MS / 1000
 _AWAITED: Final = (OBJECT_KIND_SERVICE, OBJECT_KIND_NETWORK)
 _LEFT_OR_REMOVED: Final = (CHANGE_KIND_NONE, CHANGE_KIND_REMOVE)
@@ -137,13 +130,13 @@ class Stacks(Objects[Stack]):
         started_at_unix_ms = now_unix_ms()
         loaded = await self._loaded(stack)
         await self._refuse_renaming(loaded)
-        request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
+        request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         images = Images(self._connection)
         builds = await images.needed_builds(loaded.builds, always=build)
         if confirm is not None:
-            risky = await self._build_grants(builds)
+            risky = await build_grants(self._connection, builds)
             if risky and not confirm(risky):
-                raise _not_granted(request)
+                raise not_granted(request)
         await images.build_and_deliver(builds, always=True, on_progress=on_build)
         spec = request.spec
         deadline_s = time.monotonic() + timeout_s
@@ -153,7 +146,7 @@ class Stacks(Objects[Stack]):
         request.if_absent = if_version == 0
         if atomic_timeout_s is not None:
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
-        response = await self._apply_confirmed(request, deadline_s, confirm)
+        response = await apply_confirmed(self._connection, request, deadline_s, confirm)
         deployment = deployment_of(spec.name, response, started_at_unix_ms)
         has_fallback = deployment.last_good_version not in (0, deployment.version)
         return replace(deployment, is_atomic=bool(request.atomic_timeout_ms) and has_fallback)
@@ -203,7 +196,7 @@ class Stacks(Objects[Stack]):
         with suppress(NotFound, Unavailable):  # applying reports these
             specs = [spec for version in await self.history(name) for spec in version.spec.services]
             await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
-        response = await self._apply_confirmed(request, time.monotonic() + APPLY_TIMEOUT_S, confirm)
+        response = await apply_confirmed(self._connection, request, time.monotonic() + APPLY_TIMEOUT_S, confirm)
         return deployment_of(name, response, started_at_unix_ms)
 
     async def plan_rollback(
@@ -262,12 +255,12 @@ class Stacks(Objects[Stack]):
         """Returns what `deploy` would change and where new tasks would run. It has the same arguments and errors."""
         loaded = await self._loaded(stack)
         await self._refuse_renaming(loaded)
-        request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
+        request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
         request.images_to_build.extend(each.image for each in builds)
         with rpc_errors(f"plan the stack {request.spec.name}"):
             plan = await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
-        plan.grants.extend(await self._build_grants(builds))
+        plan.grants.extend(await build_grants(self._connection, builds))
         return plan
 
     async def wait(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
@@ -508,16 +501,6 @@ class Stacks(Objects[Stack]):
             self._connection.on_notice(Notice(str(warning)))
         return loaded
 
-    async def _build_grants(self, builds: Sequence[Build]) -> builtins.list[Grant]:
-        """Returns a grant for each build that may run privileged steps. Those of a team's members never may."""
-        names = [f"the build of {build.image}" for build in builds if "security.insecure" in build.allow]
-        if names and await self._connection.team():
-            return []
-        return [
-            Grant(service=name, privilege=PRIVILEGED, is_new=True, amounts_to_root=True, needs_confirmation=True)
-            for name in names
-        ]
-
     async def _refuse_renaming(self, stack: LoadedStack) -> None:
         """Keeps a command that deployed a stack with orch 0.1.0 from starting a second one, with empty volumes."""
         old = stack.former_name
@@ -531,64 +514,3 @@ class Stacks(Objects[Stack]):
                 f"only a COMPOSE_ variable gives it that name, and it may already run as {old}",
                 f"update that stack with --stack {old}, or create a second one with --stack {new}",
             )
-
-    async def _apply_confirmed(
-        self, request: ApplyStackRequest, deadline_s: float, confirm: Callable[[Sequence[Grant]], bool] | None
-    ) -> ApplyStackResponse:
-        request.confirm_grants = confirm is not None
-        response = await self._apply(request, deadline_s)
-        risky = [grant for grant in response.grants if grant.needs_confirmation]
-        if confirm is None or not risky:
-            return response
-        left_s = deadline_s - time.monotonic()  # The time that the user takes to answer does not count.
-        if not confirm(risky):
-            raise _not_granted(request)
-        request.confirm_grants = False
-        if response.restored_version:  # The default target may have changed during the question.
-            request.rollback.to_version = response.restored_version
-        return await self._apply(request, time.monotonic() + left_s)
-
-    async def _apply(self, request: ApplyStackRequest, deadline_s: float) -> ApplyStackResponse:
-        """Applies the stack, retrying if no manager is available or the response was lost.
-
-        Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
-        """
-        pause_s = 0.05
-        is_reported = False
-        verb = "roll back" if request.HasField("rollback") else "deploy"
-        give_up_s = min(deadline_s, time.monotonic() + APPLY_TIMEOUT_S)
-        while True:
-            try:
-                with rpc_errors(f"{verb} the stack {request.spec.name}"):
-                    return await self._connection.control.ApplyStack(
-                        request, timeout=APPLY_TIMEOUT_S, wait_for_ready=False
-                    )
-            except (OutcomeUnknown, Unavailable) as error:
-                if time.monotonic() + pause_s >= give_up_s:
-                    raise
-                if not is_reported:
-                    is_reported = True
-                    self._connection.on_notice(Notice(error.what, f"{error.why}; retrying"))
-                await asyncio.sleep(pause_s)
-                pause_s = min(pause_s * 2, 1.0)
-
-
-async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, registry_auth: bool) -> ApplyStackRequest:
-    request = ApplyStackRequest(
-        spec=stack.spec,
-        source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
-        prune=prune,
-        inactive_services=stack.inactive_services,
-        resolve_image=resolve_image,
-        request_id=os.urandom(16).hex(),
-    )
-    if registry_auth:
-        request.logins.extend(await local_logins(stack.spec.services))
-    # The manager checks this too, but a much larger request would not reach it.
-    for problem in stack_size_problems(request.spec):
-        raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
-    return request
-
-
-def _not_granted(request: ApplyStackRequest) -> FailedPrecondition:
-    return FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")

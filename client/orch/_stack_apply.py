@@ -1,0 +1,112 @@
+"""Sends a stack to the leader: builds the request, has new privileges confirmed, and retries."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from orch._connection.connection import Connection
+from orch._connection.notices import Notice
+from orch._registries import local_logins
+from orch._services import APPLY_TIMEOUT_S
+from orch_compose.loaded_stack import LoadedStack
+from orch_model.access.privileges import PRIVILEGED
+from orch_model.builds.spec import Build
+from orch_model.limits import stack_size_problems
+from orch_proto.control_pb2 import (
+    ApplyStackRequest,
+    ApplyStackResponse,
+    Grant,
+)
+from orch_rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    OutcomeUnknown,
+    Unavailable,
+    rpc_errors,
+)
+
+_SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
+
+
+async def apply_request(
+    stack: LoadedStack, *, prune: bool, resolve_image: str, registry_auth: bool
+) -> ApplyStackRequest:
+    """Returns the request for a deploy or its plan. Raises `InvalidArgument` if the stack is too large."""
+    request = ApplyStackRequest(
+        spec=stack.spec,
+        source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
+        prune=prune,
+        inactive_services=stack.inactive_services,
+        resolve_image=resolve_image,
+        request_id=os.urandom(16).hex(),
+    )
+    if registry_auth:
+        request.logins.extend(await local_logins(stack.spec.services))
+    # The manager checks this too, but a much larger request would not reach it.
+    for problem in stack_size_problems(request.spec):
+        raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
+    return request
+
+
+def not_granted(request: ApplyStackRequest) -> FailedPrecondition:
+    """Returns the error for privileges that the user has declined."""
+    return FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")
+
+
+async def build_grants(connection: Connection, builds: Sequence[Build]) -> list[Grant]:
+    """Returns a grant for each build that may run privileged steps. Those of a team's members never may."""
+    names = [f"the build of {build.image}" for build in builds if "security.insecure" in build.allow]
+    if names and await connection.team():
+        return []
+    return [
+        Grant(service=name, privilege=PRIVILEGED, is_new=True, amounts_to_root=True, needs_confirmation=True)
+        for name in names
+    ]
+
+
+async def apply_confirmed(
+    connection: Connection,
+    request: ApplyStackRequest,
+    deadline_s: float,
+    confirm: Callable[[Sequence[Grant]], bool] | None,
+) -> ApplyStackResponse:
+    """Applies a stack. If it has new privileges that amount to root, `confirm` is asked first."""
+    request.confirm_grants = confirm is not None
+    response = await _apply(connection, request, deadline_s)
+    risky = [grant for grant in response.grants if grant.needs_confirmation]
+    if confirm is None or not risky:
+        return response
+    left_s = deadline_s - time.monotonic()  # The time that the user takes to answer does not count.
+    if not confirm(risky):
+        raise not_granted(request)
+    request.confirm_grants = False
+    if response.restored_version:  # The default target may have changed during the question.
+        request.rollback.to_version = response.restored_version
+    return await _apply(connection, request, time.monotonic() + left_s)
+
+
+async def _apply(connection: Connection, request: ApplyStackRequest, deadline_s: float) -> ApplyStackResponse:
+    """Applies the stack, retrying if no manager is available or the response was lost.
+
+    Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
+    """
+    pause_s = 0.05
+    is_reported = False
+    verb = "roll back" if request.HasField("rollback") else "deploy"
+    give_up_s = min(deadline_s, time.monotonic() + APPLY_TIMEOUT_S)
+    while True:
+        try:
+            with rpc_errors(f"{verb} the stack {request.spec.name}"):
+                return await connection.control.ApplyStack(request, timeout=APPLY_TIMEOUT_S, wait_for_ready=False)
+        except (OutcomeUnknown, Unavailable) as error:
+            if time.monotonic() + pause_s >= give_up_s:
+                raise
+            if not is_reported:
+                is_reported = True
+                connection.on_notice(Notice(error.what, f"{error.why}; retrying"))
+            await asyncio.sleep(pause_s)
+            pause_s = min(pause_s * 2, 1.0)
