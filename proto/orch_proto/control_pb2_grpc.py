@@ -395,7 +395,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PlanUpdate(self, request, context):
-        """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service.
+        """Performs a dry run of an Update that changes a node, or runs, restarts, rolls back, resumes or promotes a service.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -61,7 +61,7 @@ class ControlStub:
     PlanScale: _grpc.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.PlanStackResponse]
     """Performs a dry run of ScaleServices."""
     PlanUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]
-    """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+    """Performs a dry run of an Update that changes a node, or runs, restarts, rolls back, resumes or promotes a service."""
     PlanNodeRemoval: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]
     """Performs a dry run of the Remove of a node."""
     Rebalance: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]
@@ -152,7 +152,7 @@ class ControlAsyncStub(ControlStub):
     PlanScale: _aio.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
     """Performs a dry run of ScaleServices."""
     PlanUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
-    """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+    """Performs a dry run of an Update that changes a node, or runs, restarts, rolls back, resumes or promotes a service."""
     PlanNodeRemoval: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]  # type: ignore[assignment]
     """Performs a dry run of the Remove of a node."""
     Rebalance: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]  # type: ignore[assignment]
@@ -336,7 +336,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PlanStackResponse, _abc.Awaitable[_control_pb2.PlanStackResponse]]:
-        """Performs a dry run of an Update that changes a node, or that restarts, rolls back or resumes a service."""
+        """Performs a dry run of an Update that changes a node, or runs, restarts, rolls back, resumes or promotes a service."""
 
     @_abc_1.abstractmethod
     def PlanNodeRemoval(

@@ -423,7 +423,7 @@ class RouteCounts(_message.Message):
     in_flight: _builtins.int
     """The requests that are open now."""
     successes: _builtins.int
-    """For a version: the responses that began with a status below 500. Nodes of 0.1.0 send none of these three."""
+    """For a version: the responses that began with a status below 500. Nodes of 0.1.0 send none of these four."""
     connection_errors: _builtins.int
     """For a version: those of the errors that are not a status from a task.
     For the route: the clients that left before a task was connected. They are not among the errors.

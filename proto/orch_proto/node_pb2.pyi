@@ -1689,10 +1689,7 @@ Global___NetworkExamineResult: _TypeAlias = NetworkExamineResult  # noqa: Y015
 
 @_typing.final
 class TaskExamineCall(_message.Message):
-    """---- published ports -------------------------------------------------------------------------------
-
-    Looks for the reason why requests to a task fail. Only the leader sends it.
-    """
+    """Looks for the reason why requests to a task fail. Only the leader sends it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1737,7 +1734,10 @@ Global___TaskExamineResult: _TypeAlias = TaskExamineResult  # noqa: Y015
 
 @_typing.final
 class PortsTryCall(_message.Message):
-    """Checks whether ports can be published on a node or are in use by another program."""
+    """---- published ports -------------------------------------------------------------------------------
+
+    Checks whether ports can be published on a node or are in use by another program.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
