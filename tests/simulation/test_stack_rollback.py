@@ -255,3 +255,33 @@ def test_a_rollback_of_proxy_protocol_keeps_the_program(rollback: Callable[[Clus
             assert cluster.running() == tasks
 
     run(scenario())
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("worker", ["1", "2"])
+def test_a_release_that_a_service_rollback_has_undone_returns_only_by_number(worker: str) -> None:
+    """It has passed its monitoring, so it is the last version that ran."""
+
+    async def scenario() -> None:
+        async with deployed(with_worker(shop(), "1"), with_worker(shop(V2), worker)) as cluster:
+            await cluster.roll_back()
+            with pytest.raises(FailedPrecondition, match="version 2 would undo the rollback of shop_web"):
+                await roll_back(cluster)
+            assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
+            assert "V=2" not in environment(cluster)
+            await roll_back(cluster, 2)
+            assert "V=2" in environment(cluster)
+
+    run(scenario())
+
+
+@pytest.mark.promise
+def test_the_rest_of_a_failed_release_follows_a_service_rollback() -> None:
+    async def scenario() -> None:
+        async with deployed(with_worker(shop(), "1")) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.deploy(with_worker(shop(BROKEN), "2"))
+            await cluster.roll_back()
+            assert (await roll_back(cluster)).restored_version == 1
+
+    run(scenario())

@@ -19,6 +19,8 @@ from orch_rpc.errors import FailedPrecondition, NotFound
 #: Returns a version as a rollback would restore it, with the secrets and certificates that stay.
 Restore = Callable[[StackVersion], StackVersion]
 UNSUCCESSFUL = (objects.RELEASE_OUTCOME_FAILED, objects.RELEASE_OUTCOME_PAUSED, objects.RELEASE_OUTCOME_ROLLED_BACK)
+#: The message of a version that the rollback of single services has made.
+SERVICE_ROLLBACK = "service rollback"
 
 
 def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> StackVersion | None:
@@ -101,7 +103,26 @@ def choose_version(
         raise FailedPrecondition(what, why, f"choose a version from `{history}`, and name it with --to")
     if (target := default_target(reader, stack, restore)) is None:
         raise FailedPrecondition(what, "no earlier version of it ran", f"`{history}` lists the versions")
+    if name := undone_rollback(stack, target):
+        why = f"version {target.number} would undo the rollback of {name}"
+        raise FailedPrecondition(what, why, f"choose a version from `{history}`, and name it with --to")
     return target
+
+
+def undone_rollback(stack: Stack, target: StackVersion) -> str:
+    """Returns the name of a service that has just been rolled back from its program in `target`, or an empty string."""
+    if stack.current.message != SERVICE_ROLLBACK or stack.current.outcome in UNSUCCESSFUL or not stack.history:
+        return ""
+    present, abandoned, restored = map(_specs_by_name, (stack.current, stack.history[0], target))
+    for name in sorted(present.keys() & abandoned.keys() & restored.keys()):
+        was_rolled_back = not effects.is_same_program(abandoned[name], present[name])
+        if was_rolled_back and effects.is_same_program(abandoned[name], restored[name]):
+            return name
+    return ""
+
+
+def _specs_by_name(version: StackVersion) -> dict[str, ServiceSpec]:
+    return {spec.annotations.name: spec for spec in version.spec.services}
 
 
 def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> StackVersion | None:

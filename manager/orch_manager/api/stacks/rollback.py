@@ -14,6 +14,7 @@ from orch_manager.releases.stack_versions import (
     default_target,
     is_rolled_back,
     numbered_version,
+    undone_rollback,
 )
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.tables import StoreReader
@@ -61,6 +62,8 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
         old = stack.current
     else:
         old = default_target(reader, stack, partial(as_restored, reader, stack.id, keep_secrets=False)) or stack.current
+        if undone_rollback(stack, old):
+            old = stack.current
     kinds: tuple[Any, ...] = (Network, Secret, Config, Volume, Service)
     changes = [change for kind in kinds for change in _changes(kind, old, new)]
     return DiffStackResponse(from_version=old.number, to_version=new.number, changes=changes)
