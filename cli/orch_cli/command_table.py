@@ -263,7 +263,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "join": Subcommand("cluster.lifecycle:JOIN", "Join a cluster"),
             "info": Subcommand("cluster.lifecycle:INFO", "Show the state of the cluster", shortcuts=("info",)),
             "update": Subcommand("cluster.update:UPDATE", "Change cluster-wide settings"),
-            "leave": Subcommand("cluster.lifecycle:LEAVE", "Leave the cluster"),
+            "leave": Subcommand("cluster.lifecycle:LEAVE", "Leave the cluster, and delete this node's service logs"),
             "token": Subcommand(
                 "cluster.trust:TOKEN", "Show or rotate a join token (alias: join-token)", aliases=("join-token",)
             ),

@@ -120,7 +120,7 @@ class Daemon:
             return await self._connection.daemon.JoinCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
 
     async def leave(self, *, force: bool = False) -> tuple[str, ...]:
-        """Leaves the cluster, which stops this node's containers. Returns notes for the user.
+        """Leaves the cluster, which stops this node's containers and deletes its service logs. Returns notes.
 
         Raises:
             FailedPrecondition: the cluster needs this manager, and `force` is not set.

@@ -177,7 +177,9 @@ def test_files_survive_leaving_and_restoring(tmp_path: Path, busybox: str) -> No
             )
             wait_for_runs(playground, f"on-{node}", 1)
             playground.orch("stop", f"on-{node}")
-        assert "on-node-2" in playground.orch("cluster", "leave", node=2).stderr
+        notes = playground.orch("cluster", "leave", node=2).stderr
+        assert "on-node-2" in notes
+        assert "logs of services" in notes
         wait_for(lambda: "on-node-2" in playground.orch("node", "rm", "node-2", ok=False).stderr, "the refusal", 60)
         assert "on-node-2 leaves its data behind" in playground.orch("node", "rm", "--force", "node-2").stderr
         playground.orch("cluster", "backup", str(tmp_path / "backup"))

@@ -254,6 +254,7 @@ class ClusterNode:
             await self.agent.remove_service_logs()
         else:
             obsolete += ["logs", "snapshots"]
+        notes.append("any logs of services on this node were deleted; its volumes and images stay")
         for directory in obsolete:
             await asyncio.to_thread(shutil.rmtree, self._options.state_dir / directory, ignore_errors=True)
         for name in ("manager.retired", EVENTS_FILE):
