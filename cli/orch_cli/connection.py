@@ -24,7 +24,7 @@ def connect(
 def print_notice(notice: orch.Notice) -> None:
     """Prints a notice to standard error."""
     end = "\r\n" if sys.stderr.isatty() else "\n"  # `orch exec` puts the terminal in raw mode
-    print(format_error(*notice), end=end, file=sys.stderr)
+    print(format_error(notice.headline, notice.why, notice.advice), end=end, file=sys.stderr)
 
 
 async def for_each(references: Sequence[str], work: Callable[[str], Awaitable[None]]) -> int:

@@ -65,7 +65,7 @@ class Backups:
         with rpc_errors(f"list the backups of {volume or 'the state'}"):
             response = await self._connection.control.ListBackups(request, timeout=TARGET_TIMEOUT_S)
         for warning in response.warnings:
-            self._connection.on_notice(Notice(f"warning: {warning}"))
+            self._connection.on_notice(Notice(warning, is_warning=True))
         return list(response.backups)
 
     async def run(
@@ -112,7 +112,7 @@ class Backups:
                     if on_saved:
                         on_saved(output.saved)
                 elif output.warning:
-                    self._connection.on_notice(Notice(f"warning: {output.warning}"))
+                    self._connection.on_notice(Notice(output.warning, is_warning=True))
                 else:
                     report_progress(output, on_progress)
         return saved

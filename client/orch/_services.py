@@ -148,7 +148,7 @@ class Services(Objects[Service]):
         """
         scaled = await self._scale(replicas)
         for warning in scaled.warnings:
-            self._connection.on_notice(Notice(f"warning: {warning}"))
+            self._connection.on_notice(Notice(warning, is_warning=True))
         return list(scaled.services)
 
     async def _scale(self, replicas: Mapping[str, int], version_index: int = 0) -> ScaleServicesResponse:

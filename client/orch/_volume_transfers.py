@@ -40,7 +40,7 @@ async def outputs(
                 if output.ready and upload is not None:
                     stream.upload(as_chunks(upload))
                 elif output.warning:
-                    connection.on_notice(Notice(f"warning: {output.warning}"))
+                    connection.on_notice(Notice(output.warning, is_warning=True))
                 elif not report_progress(output, on_progress):
                     yield output
         except (Unavailable, OutcomeUnknown) as error:
@@ -76,8 +76,8 @@ async def results(
                         done.append(output.transferred)  # noqa: PERF401 -- the results must outlast an error
         except _Interrupted as error:
             if done and not is_drain:
-                text = f"warning: the data is on {done[0].target}, but the wait for its users was interrupted"
-                connection.on_notice(Notice(f"{text}; they start by themselves"))
+                text = f"the data is on {done[0].target}, but the wait for its users was interrupted"
+                connection.on_notice(Notice(f"{text}; they start by themselves", is_warning=True))
                 return
             if is_repeatable:
                 await retrying(connection, lambda: connection.control.List(probe_request()), action, error)

@@ -116,7 +116,7 @@ class Waiter:
         if self._display is None:
             print_notice(notice)
         else:
-            self._display.notify(": ".join(filter(None, (notice.what, notice.why))))
+            self._display.notify(": ".join(filter(None, (notice.headline, notice.why))))
 
     async def follow(
         self, updates: AsyncGenerator[orch.Progress], stack: str = "", style: str = "auto"

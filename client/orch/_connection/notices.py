@@ -19,6 +19,13 @@ class Notice(NamedTuple):
     why: str = ""
     #: What the user can do, or an empty string.
     advice: str = ""
+    #: Whether it warns of a consequence of the call.
+    is_warning: bool = False
+
+    @property
+    def headline(self) -> str:
+        """What happened, with a label if it is a warning."""
+        return f"warning: {self.what}" if self.is_warning else self.what
 
 
 #: The type of the ``on_notice`` argument of `connect`.

@@ -50,7 +50,7 @@ class RunningRestore:
 
     def _warn(self, notice: Notice) -> None:
         if len(self.warnings) < _MOST_WARNINGS:
-            self.warnings.append(notice.what.removeprefix("warning: "))
+            self.warnings.append(": ".join(filter(None, (notice.what, notice.why))))
 
     def _end(self, _task: object) -> None:
         _running.remove(self)
@@ -62,7 +62,8 @@ def check_not_running(volume: str) -> None:
     """Raises `FailedPrecondition` if a page of this process is restoring a volume."""
     for restore in _running:
         if volume in restore.volumes:
-            raise FailedPrecondition(f"volume {volume} is being restored", restore.progress["step"], "wait for its end")
+            step = restore.progress["step"]
+            raise FailedPrecondition(f"volume {volume} is being restored", step, "wait until it has finished")
 
 
 def is_any_running() -> bool:
