@@ -8,7 +8,7 @@ from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine
 
 #: Resumed logs start this long before the newest line seen, because the clocks of nodes differ.
-_LOG_OVERLAP_MS: Final = 60_000
+LOG_OVERLAP_MS: Final = 60_000
 
 
 class LogCursor:
@@ -38,7 +38,7 @@ class LogCursor:
         request = LogsRequest()
         request.CopyFrom(self._request)
         request.options.tail_lines = -1
-        request.options.since_unix_ms = max(self._floor_ms, newest_ms - _LOG_OVERLAP_MS)
+        request.options.since_unix_ms = max(self._floor_ms, newest_ms - LOG_OVERLAP_MS)
         return request
 
     def advance(self, line: LogLine) -> bool:

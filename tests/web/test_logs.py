@@ -134,7 +134,7 @@ def test_the_lines_of_a_removed_stack(sign_in: SignIn, nodes: Playground) -> Non
     tab.role("searchbox", "Search the logs").fill("2")
     expect(lines).to_have_text(["2"])
     tab.go("stacks/old")
-    tab.role("link", "Look for its logs").click()
+    tab.role("link", "its logs").click()
     expect(lines).to_have_text(["1", "2"])
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.feed import encode
+from orch_model.log_cursor import LOG_OVERLAP_MS
 from orch_proto import defaults
 from orch_proto.node_pb2 import LOG_NOTICE_UNSEARCHED, LogLine
 from orch_support.clock import now_unix_ms
@@ -89,7 +90,7 @@ class _Backlog:
 
 async def _logs(call: Call) -> AsyncGenerator[Json | str]:
     """Yields the gateway's time, and then lines, which the page confirms. After an outage the page resumes the call."""
-    yield {"now": now_unix_ms()}
+    yield {"now": now_unix_ms(), "overlap": LOG_OVERLAP_MS}
     batches = call.client.tasks.log_batches(
         *call.texts("targets"),
         stack=call.text("stack"),

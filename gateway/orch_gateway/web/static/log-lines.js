@@ -8,8 +8,6 @@ import { useEffect, useMemo, useState } from "./vendor/preact.js";
 export const KEPT = 2000;
 const DRAW_MS = 250;
 const RETRY_MS = 3000;
-/** Following starts this long before the search did, because the clocks of nodes differ. As in `LogCursor`. */
-const OVERLAP_MS = 60_000;
 const FINAL_ERRORS = ["NotFound", "PermissionDenied", "InvalidArgument"];
 // Many programs write everything to standard error, so only the words tell.
 const ERROR = /\b(error|fatal|panic|crit|critical|emerg|traceback)\b(?!"?[=:] ?(null|nil|false|0|"")(\W|$))/i;
@@ -32,6 +30,8 @@ class LineBuffer {
   gaps = {};
   /** The gateway's time at the first call. */
   started = 0;
+  /** Following starts this many milliseconds before the search did, because the clocks of nodes differ. */
+  overlap = 0;
   /** How often the call that has resumed will repeat each line. */
   repeats = new Map();
   /** Whether a search has just ended, and more matches may come. */
@@ -50,14 +50,15 @@ class LineBuffer {
     for (const id of this.lines.map(identity)) this.repeats.set(id, (this.repeats.get(id) ?? 0) + 1);
     if (this.isSearching) return { ...this.search, tail: KEPT, once: true };
     if (this.search) {
-      return { ...this.search, tail: KEPT, since: Math.max(this.search.since, this.started - OVERLAP_MS) };
+      return { ...this.search, tail: KEPT, since: Math.max(this.search.since, this.started - this.overlap) };
     }
     if (!this.lines.length) return { tail };
     return { tail: KEPT, since: Math.floor(Math.max(this.started, this.lines.at(-KEPT)?.at ?? 0)) };
   }
 
-  receive({ now, lines = [], silent, gaps, ended }) {
+  receive({ now, overlap, lines = [], silent, gaps, ended }) {
     this.started ||= now;
+    this.overlap ||= overlap;
     Object.assign(this, { silent: { ...this.silent, ...silent }, gaps: { ...this.gaps, ...gaps }, ended });
     if (ended && this.isSearching) {
       this.followsNext = !this.search.until || this.search.until > this.started;

@@ -121,7 +121,7 @@ export function Failure({ error }) {
 export function Missing({ kind, name }) {
   return html`<${Heading} title="There is no ${kind} ${name}" />
     <${Empty}>It may have been removed. The <a href="#/events">events</a> say when, and by whom.
-      ${kind !== "node" && html` Nodes may still have <a href=${link("logs", name)}>its logs</a>.`}<//>`;
+      ${kind !== "node" && html` Nodes may still have <a href=${link("logs", name, kind)}>its logs</a>.`}<//>`;
 }
 
 /** The `orch` command for something. A click selects all of it. */

@@ -71,10 +71,7 @@ export function NewStack() {
 
 export function Stack({ name, tab = "" }) {
   const stack = named(stacks, name);
-  if (!stack) {
-    return html`<${Missing} kind="stack" name=${name} />
-      <p><a href=${link("logs", name, "stack")}>Look for its logs</a></p>`;
-  }
+  if (!stack) return html`<${Missing} kind="stack" name=${name} />`;
   const [current] = stack.versions;
   const tabs = { "": ["Services", Overview], file: ["File", StackFile], history: ["History", History] };
   const [, Tab] = Object.hasOwn(tabs, tab) ? tabs[tab] : tabs[""];
