@@ -300,5 +300,6 @@ async def test_nobody_is_told_to_run_a_suspended_job(cluster: ScheduleCluster) -
     await cluster.deploy(scheduled())
     for _ in range(7):
         await cluster.next_minute()
+    assert cluster.problems()
     await cluster.scale("shop_job", 0)
     assert not cluster.problems()
