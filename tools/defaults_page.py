@@ -50,7 +50,7 @@ def format_value(entry: Setting) -> str:
             formatted = f"/{value}"
         case "port":
             formatted = str(value)
-        case "ms" | "s" | "ticks":
+        case "ms" | "s" | "ticks" | "%":
             formatted = f"{formatted} {entry.unit}"
         case _:
             pass
