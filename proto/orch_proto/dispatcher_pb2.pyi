@@ -1495,6 +1495,27 @@ class ServiceEndpoints(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class GuardsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___AssignedGuard: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___AssignedGuard | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SERVICE_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
@@ -1511,6 +1532,8 @@ class ServiceEndpoints(_message.Message):
     PREVIOUS_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
     HAS_STANDBY_PORTS_FIELD_NUMBER: _builtins.int
+    GUARDS_FIELD_NUMBER: _builtins.int
+    ROUTE_OWNER_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     """For example "shop_web"."""
@@ -1528,6 +1551,8 @@ class ServiceEndpoints(_message.Message):
     previous_spec_version: _builtins.int
     has_standby_ports: _builtins.bool
     """An ingress port is about to pass to this service, or has just left it. All nodes must reach its tasks."""
+    route_owner: _builtins.str
+    """Identifies the owner of `routes`."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
@@ -1548,6 +1573,10 @@ class ServiceEndpoints(_message.Message):
     def targets(self) -> _containers.MessageMap[_builtins.int, Global___RevisionTargets]:
         """By spec_version, for the tasks that differ from `routes`, `ports` and `proxy_protocol`."""
 
+    @_builtins.property
+    def guards(self) -> _containers.MessageMap[_builtins.str, Global___AssignedGuard]:
+        """By host. Nodes ignore `Route.guard`."""
+
     def __init__(
         self,
         *,
@@ -1567,14 +1596,59 @@ class ServiceEndpoints(_message.Message):
         previous_spec_version: _builtins.int = ...,
         targets: _abc.Mapping[_builtins.int, Global___RevisionTargets] | None = ...,
         has_standby_ports: _builtins.bool = ...,
+        guards: _abc.Mapping[_builtins.str, Global___AssignedGuard] | None = ...,
+        route_owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "guards", b"guards", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceEndpoints: _TypeAlias = ServiceEndpoints  # noqa: Y015
+
+@_typing.final
+class AssignedGuard(_message.Message):
+    """A Guard as a node applies it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOW_FIELD_NUMBER: _builtins.int
+    PASSWORD_SALT_FIELD_NUMBER: _builtins.int
+    PASSWORD_DIGESTS_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
+    LOGIN_OWNER_FIELD_NUMBER: _builtins.int
+    PUBLIC_FIELD_NUMBER: _builtins.int
+    password_salt: _builtins.str
+    """Letters and digits. If it is set, a request needs a password, even if there are no digests."""
+    login: _builtins.str
+    login_owner: _builtins.str
+    """Only a service with this `route_owner` is asked."""
+    @_builtins.property
+    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def password_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Each is the SHA-256 of the salt followed by the Base64 form of NAME:PASSWORD."""
+
+    @_builtins.property
+    def public(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        allow: _abc.Iterable[_builtins.str] | None = ...,
+        password_salt: _builtins.str = ...,
+        password_digests: _abc.Iterable[_builtins.bytes] | None = ...,
+        login: _builtins.str = ...,
+        login_owner: _builtins.str = ...,
+        public: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "login", b"login", "login_owner", b"login_owner", "password_digests", b"password_digests", "password_salt", b"password_salt", "public", b"public"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AssignedGuard: _TypeAlias = AssignedGuard  # noqa: Y015
 
 @_typing.final
 class RevisionTargets(_message.Message):

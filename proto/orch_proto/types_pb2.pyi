@@ -446,6 +446,26 @@ ENDPOINT_MODE_VIP: EndpointMode.ValueType  # 1
 ENDPOINT_MODE_DNSRR: EndpointMode.ValueType  # 2
 Global___EndpointMode: _TypeAlias = EndpointMode  # noqa: Y015
 
+class _RouteProtocol:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RouteProtocolEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RouteProtocol.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ROUTE_PROTOCOL_UNSPECIFIED: _RouteProtocol.ValueType  # 0
+    """HTTP/1.1."""
+    ROUTE_PROTOCOL_H2C: _RouteProtocol.ValueType  # 1
+    """HTTP/2 without TLS, as gRPC servers expect."""
+
+class RouteProtocol(_RouteProtocol, metaclass=_RouteProtocolEnumTypeWrapper):
+    """What the proxy speaks to the tasks."""
+
+ROUTE_PROTOCOL_UNSPECIFIED: RouteProtocol.ValueType  # 0
+"""HTTP/1.1."""
+ROUTE_PROTOCOL_H2C: RouteProtocol.ValueType  # 1
+"""HTTP/2 without TLS, as gRPC servers expect."""
+Global___RouteProtocol: _TypeAlias = RouteProtocol  # noqa: Y015
+
 class _MountType:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1323,6 +1343,10 @@ class Route(_message.Message):
     REDIRECT_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ID_FIELD_NUMBER: _builtins.int
+    GUARD_FIELD_NUMBER: _builtins.int
+    STICKY_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    HSTS_S_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     """In lower case and ASCII. It may start with "*." if `certificate` is set."""
     path: _builtins.str
@@ -1336,6 +1360,16 @@ class Route(_message.Message):
     certificate: _builtins.str
     """The name and ID of a secret with the host's certificate chain and key. If empty, orch obtains a certificate."""
     certificate_id: _builtins.str
+    sticky: _builtins.bool
+    """A cookie keeps each client with one task."""
+    protocol: Global___RouteProtocol.ValueType
+    """Like `port`, it belongs to the tasks of a revision."""
+    hsts_s: _builtins.int
+    """The max-age of Strict-Transport-Security. Unset for no header; 0 makes browsers forget an earlier one."""
+    @_builtins.property
+    def guard(self) -> Global___Guard:
+        """Only without `path`. It declares the guard of the whole host; `Service.guards` has the one in force."""
+
     def __init__(
         self,
         *,
@@ -1346,14 +1380,61 @@ class Route(_message.Message):
         redirect: _builtins.str = ...,
         certificate: _builtins.str = ...,
         certificate_id: _builtins.str = ...,
+        guard: Global___Guard | None = ...,
+        sticky: _builtins.bool = ...,
+        protocol: Global___RouteProtocol.ValueType = ...,
+        hsts_s: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "guard", b"guard", "hsts_s", b"hsts_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s", "certificate", b"certificate", "certificate_id", b"certificate_id", "guard", b"guard", "host", b"host", "hsts_s", b"hsts_s", "path", b"path", "port", b"port", "protocol", b"protocol", "redirect", b"redirect", "sticky", b"sticky", "strip_path", b"strip_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__hsts_s: _TypeAlias = _typing.Literal["hsts_s"]  # noqa: Y015
+    _WhichOneofArgType__hsts_s: _TypeAlias = _typing.Literal["_hsts_s", b"_hsts_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__hsts_s) -> _WhichOneofReturnType__hsts_s | None: ...
+
+Global___Route: _TypeAlias = Route  # noqa: Y015
+
+@_typing.final
+class Guard(_message.Message):
+    """Who may use a host. A request must pass each part that is set, unless its path is public."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOW_FIELD_NUMBER: _builtins.int
+    PASSWORDS_FIELD_NUMBER: _builtins.int
+    PASSWORDS_ID_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
+    PUBLIC_FIELD_NUMBER: _builtins.int
+    passwords: _builtins.str
+    """The name and ID of a secret with NAME:PASSWORD lines."""
+    passwords_id: _builtins.str
+    login: _builtins.str
+    """The routed host and path that is asked about each request, such as "auth.example.com/verify"."""
+    @_builtins.property
+    def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The clients' addresses, in CIDR notation."""
+
+    @_builtins.property
+    def public(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Paths such as "/hooks", each with all below it."""
+
+    def __init__(
+        self,
+        *,
+        allow: _abc.Iterable[_builtins.str] | None = ...,
+        passwords: _builtins.str = ...,
+        passwords_id: _builtins.str = ...,
+        login: _builtins.str = ...,
+        public: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "certificate_id", b"certificate_id", "host", b"host", "path", b"path", "port", b"port", "redirect", b"redirect", "strip_path", b"strip_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "login", b"login", "passwords", b"passwords", "passwords_id", b"passwords_id", "public", b"public"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Route: _TypeAlias = Route  # noqa: Y015
+Global___Guard: _TypeAlias = Guard  # noqa: Y015
 
 @_typing.final
 class VirtualIp(_message.Message):
