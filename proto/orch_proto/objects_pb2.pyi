@@ -1006,9 +1006,12 @@ class Shortage(_message.Message):
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     CONSUMERS_FIELD_NUMBER: _builtins.int
     BLOCKS_TASKS_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     blocks_tasks: _builtins.bool
     """This file system is also the subject of one of the node's `problems`."""
+    number: _builtins.int
+    """Tells the node's shortages of one resource apart for as long as they last."""
     @_builtins.property
     def capacity(self) -> _types_pb2.Capacity: ...
     @_builtins.property
@@ -1022,10 +1025,11 @@ class Shortage(_message.Message):
         since_unix_ms: _builtins.int = ...,
         consumers: _abc.Iterable[Global___Consumer] | None = ...,
         blocks_tasks: _builtins.bool = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks_tasks", b"blocks_tasks", "capacity", b"capacity", "consumers", b"consumers", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks_tasks", b"blocks_tasks", "capacity", b"capacity", "consumers", b"consumers", "number", b"number", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

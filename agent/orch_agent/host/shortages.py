@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -92,7 +93,11 @@ class ShortageMonitor:
         for key in raised.symmetric_difference(self._shortages):
             resource, path = key
             if key in raised:
-                self._shortages[key] = Shortage(capacity=self._readings[key], since_unix_ms=now_unix_ms())
+                taken = {each.number for each in self.shortages if each.capacity.resource == resource}
+                number = next(each for each in count() if each not in taken)
+                self._shortages[key] = Shortage(
+                    capacity=self._readings[key], since_unix_ms=now_unix_ms(), number=number
+                )
                 _log.warning("node.shortage", resource=resource, path=path)
             else:
                 del self._shortages[key]
@@ -103,7 +108,7 @@ class ShortageMonitor:
         """Keeps the figures and consumers of a shortage roughly current. Each change costs the managers a write."""
         while True:
             old = self._shortages[key]
-            new = Shortage(capacity=self._readings[key], since_unix_ms=old.since_unix_ms)
+            new = Shortage(capacity=self._readings[key], since_unix_ms=old.since_unix_ms, number=old.number)
             try:
                 found = await self._find_consumers(new.capacity)
             except Exception as error:  # the shortage matters more than its details

@@ -68,7 +68,7 @@ def shortage_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 def blocking_shortage(node: Node) -> str:
     """Returns the key of the shortage that explains why a node cannot start tasks, or an empty string."""
     disks = (each for each in node.description.shortages if each.blocks_tasks)
-    return next((_key(node, each.capacity) for each in disks if each.capacity.resource in RESOURCES), "")
+    return next((_key(node, each) for each in disks if each.capacity.resource in RESOURCES), "")
 
 
 def full_disks(snapshot: Snapshot, node: Node) -> Iterator[ClusterProblem]:
@@ -79,10 +79,9 @@ def full_disks(snapshot: Snapshot, node: Node) -> Iterator[ClusterProblem]:
             yield _problem(node, snapshot.node_name(node.id), shortage)
 
 
-def _key(node: Node, capacity: Capacity) -> str:
-    """Numbers the disks. With paths as keys, a node could add to the stored announcements without end."""
-    paths = [each.capacity.path for each in node.description.shortages if each.capacity.resource == capacity.resource]
-    return f"node/{node.id}/{capacity.resource}/{paths.index(capacity.path)}"
+def _key(node: Node, shortage: Shortage) -> str:
+    """With paths as keys, a node could add to the stored announcements without end."""
+    return f"node/{node.id}/{shortage.capacity.resource}/{shortage.number}"
 
 
 def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
@@ -108,7 +107,7 @@ def _problem(node: Node, name: str, shortage: Shortage) -> ClusterProblem:
     option = "--inodes" if capacity.resource == "inodes" else "-h"
     du = f"du -x -d2 {option} $(stat -c %m {quote(capacity.path)})"
     return ClusterProblem(
-        _key(node, capacity),
+        _key(node, shortage),
         Severity.WARNING,
         "node",
         name,

@@ -55,8 +55,19 @@ def test_a_node_cannot_invent_new_problems_without_end() -> None:
     snapshot = _filled_by()
     shortages = snapshot.nodes["n2"].description.shortages
     shortages.append(shortages[0])
+    shortages[1].number = 1
     keys: set[str] = set()
     for number in range(10):
         shortages[1].capacity.path = f"/{number}"
         keys.update(each.key for each in find_problems(snapshot))
     assert len(keys) == 2
+
+
+def test_a_disk_keeps_its_key_when_another_recovers() -> None:
+    """Otherwise the recovery would be announced for the disk that is still full."""
+    snapshot = _filled_by()
+    shortages = snapshot.nodes["n2"].description.shortages
+    shortages.add(capacity=Capacity(resource="space", path="/volumes", used=99, free=1), number=1)
+    (key,) = (each.key for each in find_problems(snapshot) if "/volumes" in each.cause)
+    del shortages[0]
+    assert only(snapshot).key == key
