@@ -136,6 +136,8 @@ class Driver:
         #: The services that have something to retire.
         self.retiring: set[str] = set()
         self._maps: dict[str, dict[str, str]] = {}
+        #: The maps that a process with an older configuration lacks. Only their files change, for the next process.
+        self._unknown_maps: set[str] = set()
         self._routes_of_host: Counter[str] = Counter()
         #: The file names of each host's certificates. There are two while one is replaced.
         self.certificates: dict[str, list[str]] = {}
@@ -145,7 +147,10 @@ class Driver:
     async def read(self) -> None:
         """Reads the state from HAProxy."""
         for name in config.MAPS:
-            self._maps[name] = {key: value for _, key, value in await self.api.rows(f"show map {name}")}
+            entries = await self.api.map_entries(name)
+            self._maps[name] = entries or {}
+            if entries is None:
+                self._unknown_maps.add(name)
         for name, host, *_ in await self.api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
             self.certificates.setdefault(host, []).append(name)
         for key, value in self._maps[config.ROUTES_MAP].items():
@@ -207,11 +212,12 @@ class Driver:
         entries = self._maps[name]
         if entries.get(key) == value:
             return
+        if name not in self._unknown_maps:
+            verb = "set" if key in entries else "add"
+            await self.api.do(f"del map {name} {key}" if value is None else f"{verb} map {name} {key} {value}")
         if value is None:
-            await self.api.do(f"del map {name} {key}")
             del entries[key]
         else:
-            await self.api.do(f"{'set' if key in entries else 'add'} map {name} {key} {value}")
             entries[key] = value
         self._changed_files.add(name)
 

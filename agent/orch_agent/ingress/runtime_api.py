@@ -84,6 +84,13 @@ class RuntimeApi:
         """Returns the words of each line of an answer, without the comments."""
         return [line.split() for line in (await self.ask(command)).splitlines() if line and not line.startswith("#")]
 
+    async def map_entries(self, name: str) -> dict[str, str] | None:
+        """Returns the entries of a map, or None if the configuration has no such map."""
+        rows = await self.rows(f"show map {name}")
+        if rows and rows[0][:2] == ["Unknown", "map"]:
+            return None
+        return {key: value for _, key, value in rows}
+
     async def info(self) -> dict[str, str]:
         """Returns the fields of ``show info``."""
         return {words[0].rstrip(":"): " ".join(words[1:]) for words in await self.rows("show info")}

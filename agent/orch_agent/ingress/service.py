@@ -318,6 +318,7 @@ class Ingress:
         reason = self.process.reload_reason(info)
         if not reason:
             return True
+        driver.save()  # a newer configuration needs its own maps, and backends in its own form
         return not await self._reload(driver, reason)
 
     async def _reload(self, driver: Driver, reason: str) -> bool:
