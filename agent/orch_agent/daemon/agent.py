@@ -429,7 +429,9 @@ class Agent:
                 group.create_task(watch_routes(self._session.resend_description))
                 group.create_task(self._preparer.cdi.watch(self._session.resend_description))
                 group.create_task(self._data_path.watch())
-                group.create_task(PeerMonitor(self._network.peers, self._network.set_unresponsive_peers).watch())
+                peers = PeerMonitor(self._network.peers, self._network.set_unresponsive_peers)
+                group.create_task(peers.watch())
+                group.create_task(peers.watch_silent(self._network.set_lost_peers))
                 if self._options.slirp_socket is not None:
                     forwarder = PortForwarder(
                         self._options.slirp_socket, self._network.published, self._worker.record_port_problem

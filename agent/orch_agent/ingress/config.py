@@ -224,7 +224,7 @@ defaults route
   option abortonclose
   retries 3
   option redispatch 1
-  timeout connect 1s
+  timeout connect 2s
   timeout server 1h
   timeout tunnel 1h
   option srvtcpka

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 
 from orch_agent.errors import CommandRefused, LinkRefused
 from orch_agent.ingress import config, desired
+from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, TIME_COUNTERS, Sample
@@ -39,6 +40,7 @@ class RouteNetwork(Protocol):
     """Connects HAProxy to the tasks; see `orch_agent.network.route_endpoints.RoutedTasks`."""
 
     haproxy_user_id: int
+    lost_nodes: frozenset[str]
 
     def route_endpoints(self, service_id: str) -> Sequence[RouteEndpoint]:
         """Returns the tasks of a service that may get new requests."""
@@ -56,7 +58,6 @@ class Server:
     address: str
     #: 0 while it is disabled.
     weight: int = 0
-    is_silent: bool = False
 
 
 @dataclass(slots=True)
@@ -71,6 +72,7 @@ class Backend:
     retiring: set[ServerKey] = field(default_factory=set)
     #: The tasks that stop as soon as they have no connections.
     stopping: Collection[str] = ()
+    dead: DeadTasks = field(default_factory=DeadTasks)
     #: When the route was removed, on the monotonic clock, or None.
     removed_at_s: float | None = None
 
@@ -100,7 +102,7 @@ def _servers(
     servers = {}
     for task, port in reachable.items():
         key = ServerKey(service_id, task.task_id, task.spec_version, port)
-        servers[key] = Server(addresses[task.task_id, port], weights.get(task.task_id, 0), task.is_silent)
+        servers[key] = Server(addresses[task.task_id, port], weights.get(task.task_id, 0))
     return servers
 
 
@@ -299,6 +301,9 @@ class Driver:
             backend.retiring = backend.servers.keys() - servers.keys()
             backend.stopping = stopping
             await self._set_backend(backend, route, servers)
+            task_ids = {key.task_id for key in backend.servers}
+            backend.dead.update(task_ids, endpoints, service, self._network.lost_nodes, time.monotonic())
+            await self._end_dead_requests(backend)
             if backend.retiring or route is None:
                 self.retiring.add(service_id)
         return is_complete
@@ -365,22 +370,26 @@ class Driver:
         if old.address != new.address:
             host, _, port = new.address.rpartition(":")
             await self.api.do(f"set server {name} addr {host.strip('[]')} port {port}", "change")
-        is_cut = new.is_silent and not old.is_silent
-        if is_cut or (old.weight and not new.weight):
+        if old.weight and not new.weight:
             await self.api.do(f"disable server {name}")
-        if is_cut:
-            await self.api.do(f"shutdown sessions server {name}")  # they would hang until the node returns
         if new.weight:
             await self.api.do(f"set weight {name} {new.weight}")
             await self.api.do(f"enable server {name}")
         backend.servers[key] = new
         self._changed_files.add(backend.name)
 
+    async def _end_dead_requests(self, backend: Backend) -> None:
+        due = backend.dead.take_due(time.monotonic())
+        for key in backend.servers:
+            if key.task_id in due:
+                await self.api.do(f"shutdown sessions server {backend.name}/{key.name}")
+
     async def retire(self, service_id: str) -> None:
         """Deletes the servers and frees the backends that are no longer wanted, if their requests have ended."""
         backends = self._by_service.get(service_id, {})
         targets = self._targets(service_id)
         for backend in [each for each in backends.values() if each.retiring or each.removed_at_s]:
+            await self._end_dead_requests(backend)
             rows = await self._read_rows(backend.name)
             for key in list(backend.retiring):
                 await self._retire_server(backend, key, rows[backend.name, key.name])

@@ -164,12 +164,12 @@ class DataPath:
         if narrow:
             again = await asyncio.to_thread(probe_packets.path_mtu, narrow, largest)
             found |= {peer: max(found[peer], again.get(peer, 0)) for peer in narrow}
-        others = peers.difference(targets)
-        self._probed = {peer: size for peer, size in self._probed.items() if peer in others}
-        # For a peer that ignores pings, rely on the kernel's routes alone.
+        self._probed = {peer: size for peer, size in self._probed.items() if peer in peers}
+        # A peer whose replies are late keeps its size. For one that ignores pings, rely on the kernel's routes alone.
         for peer in targets:
+            known = self._probed.pop(peer, 0)  # moves it to the end of the queue
             size = found.get(peer, 0)
-            self._probed[peer] = size if size > probe_packets.SMALL_BYTES else 0
+            self._probed[peer] = size if size > probe_packets.SMALL_BYTES else known
 
 
 def _longest_waiting(peers: set[str], measured: dict[str, int]) -> list[str]:

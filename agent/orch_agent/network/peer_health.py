@@ -2,16 +2,21 @@
 
 A node pings the nodes that its tasks communicate with. A peer that has never replied is ignored, because a firewall may
 block ICMP. Only the managers decide what happens to tasks.
+
+A slow link also makes a peer unresponsive. So such peers get further pings, whose replies may take seconds. A peer
+that answers none of these either is lost, and the proxy ends its open requests to it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
 
 from orch_agent.network import probe_packets
+from orch_proto import defaults
 from orch_support import loggers
 from orch_support.waiting import until_tick_s
 
@@ -20,6 +25,8 @@ PING_INTERVAL_S: Final = 1.0
 #: A node counts as unresponsive after this many consecutive failed rounds of several packets each.
 MAX_MISSES: Final = 2
 _TRIES: Final = 3
+#: A reply to the first of these may take four seconds.
+_PATIENT_TRIES: Final = 20
 #: This many peers have their turn in each round. At most as many of those that have missed replies are added.
 MAX_PEERS: Final = 256
 
@@ -65,6 +72,9 @@ class PeerMonitor:
         self._changed = changed
         self._liveness = PeerLiveness()
         self._silent: frozenset[str] = frozenset()
+        #: When each unresponsive peer became so or last sent a late reply, on the monotonic clock.
+        self._heard_s: dict[str, float] = {}
+        self._has_silent = asyncio.Event()
 
     async def watch(self) -> None:
         """Runs until cancelled."""
@@ -78,9 +88,30 @@ class PeerMonitor:
             if silent != self._silent:
                 log.info("network.unresponsive_peers_changed", before=sorted(self._silent), now=sorted(silent))
                 self._silent = silent
+                self._heard_s = {peer: self._heard_s.get(peer, time.monotonic()) for peer in silent}
+                self._has_silent.set()
                 self._changed(silent)
 
+    async def watch_silent(self, changed: Callable[[frozenset[str]], None]) -> None:
+        """Calls `changed` with the set of lost peers whenever it changes. Runs until cancelled."""
+        lost: frozenset[str] = frozenset()
+        while True:
+            if not self._silent and not lost:
+                self._has_silent.clear()
+                await self._has_silent.wait()
+            await asyncio.sleep(PING_INTERVAL_S)
+            targets = sorted(self._silent, key=lambda peer: (peer in lost, self._heard_s[peer]))[:MAX_PEERS]
+            answered = await asyncio.to_thread(_ping, targets, _PATIENT_TRIES)
+            now_s = time.monotonic()
+            self._heard_s.update(dict.fromkeys(answered & self._silent, now_s))
+            asked = lost.union(targets) & self._silent
+            overdue = frozenset(peer for peer in asked if now_s - self._heard_s[peer] >= defaults.PEER_LOST_MS / 1000)
+            if overdue != lost:
+                log.info("network.lost_peers_changed", before=sorted(lost), now=sorted(overdue))
+                lost = overdue
+                changed(lost)
 
-def _ping(addresses: Collection[str]) -> set[str]:
+
+def _ping(addresses: Collection[str], tries: int = _TRIES) -> set[str]:
     packets = [probe_packets.Packet(address, probe_packets.SMALL_BYTES) for address in addresses]
-    return {packet.address for packet in probe_packets.ping(packets, tries=_TRIES)}
+    return {packet.address for packet in probe_packets.ping(packets, tries=tries)}

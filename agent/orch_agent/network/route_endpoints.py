@@ -59,6 +59,8 @@ class RoutedTasks:
         self._link = link
         #: The only user that may connect to the addresses from `set_route_targets`.
         self.haproxy_user_id = 0
+        #: The data-path addresses of the nodes that have been silent for so long that requests to them end.
+        self.lost_nodes: frozenset[str] = frozenset()
         #: By service ID.
         self.endpoints: dict[str, list[RouteEndpoint]] = {}
         #: The IDs of the services that have addresses, and of those whose change has not been passed on yet.

@@ -309,6 +309,13 @@ class NetworkSync:
         self._local_node = replace(self._local_node, silent=silent)
         self._mark_dirty(self._services.on_nodes(changed))
 
+    def set_lost_peers(self, lost: frozenset[str]) -> None:
+        """Updates the set of lost nodes, and tells the proxy about the affected services."""
+        affected = self._services.on_nodes(lost ^ self.routes.lost_nodes)
+        self.routes.lost_nodes = lost
+        self.routes.changed |= self.routes.endpoints.keys() & affected
+        self._has_flushed.set()
+
     def _mark_dirty(self, service_ids: Iterable[str]) -> None:
         self._dirty_services.update(dict.fromkeys(service_ids))
         self._wake.set()

@@ -68,6 +68,12 @@ SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", 
 ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )
+PEER_LOST_MS: Final = _group.add(
+    "silence of a node after which open requests to it end", 30_000, "ms", "limit", "a late reply to a ping counts"
+)
+ROUTE_LAST_RESPONSE_MS: Final = _group.add(
+    "time for which a request outlives its task", 120_000, "ms", "limit", "a slow client may still be reading"
+)
 IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", "limit", "HAProxy counts in seconds")
 AUTOSCALE_INTERVAL_MS: Final = _group.add("time between autoscaling decisions", 5000, "ms", "default", "one heartbeat")
 AUTOSCALE_WARM_UP_MS: Final = _group.add(

@@ -104,6 +104,7 @@ class Rig:
         self.targets: dict[str, set[tuple[str, int]]] = {}
         self.max_targets = 1000
         self.haproxy_user_id = 0
+        self.lost_nodes: frozenset[str] = frozenset()
         #: The open connections of each task, and the requests for /slow that wait for `release`.
         self.connections: Counter[str] = Counter()
         self.waiting = 0

@@ -235,16 +235,42 @@ async def test_a_service_with_too_many_targets(rig: Rig) -> None:
 
 @with_rig()
 async def test_silent_node(rig: Rig) -> None:
-    """Requests to a task on a silent node end at once, and it gets no others while another task exists."""
+    """Open requests to a task on a silent node go on. It gets new ones only while no other task exists."""
     await rig.assign("web", SHOP, tasks=["far"])
-    slow = asyncio.create_task(rig.ask("shop.test/slow"))
-    await until(lambda: rig.waiting)
-    await rig.assign("web", SHOP, tasks=[RouteEndpoint("far", 1, is_silent=True), "near"])
-    with suppress(EOFError, ConnectionError):
-        assert (await slow).status == 502
-    assert {(await rig.ask("shop.test/")).seen["task"] for _ in range(4)} == {"near"}
+    client, socket = await rig.connect("shop.test"), await rig.connect("shop.test")
+    assert (await socket.ask("/", UPGRADE)).status == 101
+    slow = [asyncio.create_task(rig.ask(f"shop.test/{path}")) for path in ("slow", "stream")]
+    await until(lambda: rig.waiting == len(slow))
+    suspect = RouteEndpoint("far", 1, is_silent=True)
+    await rig.assign("web", SHOP, tasks=[suspect])
+    assert (await client.ask()).seen["task"] == "far"
+    await rig.assign("web", SHOP, tasks=[suspect, "near"])
+    assert {(await client.ask()).seen["task"] for _ in range(4)} == {"near"}
+    await rig.restart_agent()
+    rig.release.set()
+    assert {(await each).seen["task"] for each in slow} == {"far"}
+    socket.writer.write(b"x")
+    assert await socket.reader.read(1) == b"x"
     await rig.assign("web", SHOP, tasks=["far", "near"])
     assert {(await rig.ask("shop.test/")).seen["task"] for _ in range(8)} == {"far", "near"}
+
+
+@with_rig()
+async def test_requests_to_a_dead_node_end(rig: Rig) -> None:
+    """The leader withdraws the tasks of a node that is down. Without a leader, the node's long silence is enough."""
+    for task in ("down", "lost", "stopping"):
+        suspect = RouteEndpoint(task, 1, is_silent=True)
+        await rig.assign("web", SHOP, tasks=[suspect])
+        rig.waiting = 0
+        slow = asyncio.create_task(rig.ask("shop.test/slow"))
+        await until(lambda: rig.waiting)
+        on = dispatcher.ServiceOnNetwork()
+        if task != "down":
+            rig.lost_nodes = frozenset({"192.0.2.1"})
+            (on.endpoints if task == "lost" else on.silent).add(task_id=task, data_path_address="192.0.2.1")
+        await rig.assign("web", SHOP, tasks=[suspect] if task == "lost" else [], networks=[on])
+        with suppress(EOFError, ConnectionError):
+            assert (await slow).status == 502
 
 
 @with_rig()

@@ -8,9 +8,11 @@ import pytest
 
 from orch_agent.errors import CannotServe
 from orch_agent.ingress import desired
+from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.installation import usable_version
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.route_endpoints import RouteEndpoint, route_endpoints
+from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignedIngress, CanaryShare, ServiceEndpoints
 from orch_proto.types_pb2 import Route
 
@@ -87,3 +89,14 @@ def test_each_task_may_be_reached_at_the_port_of_its_version() -> None:
     endpoints = route_endpoints(web, LocalNode("here"), ())
     assert [desired.port_of(route, each, web) for each in endpoints] == [8080, 9090]
     assert all(desired.port_of(route, each, web) in each.ports for each in endpoints)
+
+
+def test_a_response_outlives_its_task_for_a_while() -> None:
+    """A task that has exited is given up late and once. One that returns or is only stopping is not."""
+    dead, service = DeadTasks(), ServiceEndpoints()
+    service.networks.add().silent.add(task_id="stopping")
+    tasks, limit_s = ("exited", "back", "stopping"), defaults.ROUTE_LAST_RESPONSE_MS / 1000
+    dead.update(tasks, [], service, (), 0)
+    for now_s, expected in ((limit_s - 1, set()), (limit_s, {"exited"}), (3 * limit_s, set())):
+        dead.update(tasks, [RouteEndpoint("back", 1)], service, (), now_s)
+        assert dead.take_due(now_s) == expected
