@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.entrances import holds_route_to_tasks
-from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.network.primary import primary_network
 from orch_proto.objects_pb2 import Network, Service
 
 
@@ -22,10 +22,4 @@ def route_network(reader: StoreReader, network_ids: Iterable[str]) -> str:
 
     It depends on nothing else, so a task keeps its connections while an update moves the service to other networks.
     """
-    networks = (reader.get(Network, network_id) for network_id in network_ids)
-    ranks = {
-        network.id: (network.spec.driver != "bridge", network.spec.encrypted, not network.spec.internal)
-        for network in networks
-        if network is not None and network.spec.driver not in DIRECT_DRIVERS
-    }
-    return max(ranks, key=ranks.__getitem__, default="")
+    return primary_network(reader.get(Network, network_id) for network_id in network_ids)
