@@ -13,6 +13,7 @@ from orch_compose.service.resources import BY_DEVICE
 from orch_model.backups.policies import record_name
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.field_values import spelled
+from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services.pods import SERVICE_PREFIX, partner_of
 from orch_model.x_orch_settings import SETTINGS, Setting
@@ -104,8 +105,9 @@ class _Writer:
         _put_block_devices(table, task.resources.limits)
         networks = self._networks(spec)
         for route in table.get("x-orch", {}).get("routes", ()):
-            if "certificate" in route:
-                route["certificate"] = self._declare("secrets", route["certificate"])
+            for key, option in ROUTE_OPTIONS.items():
+                if option.syntax is SECRET and key in route:
+                    route[key] = self._declare("secrets", route[key])
         self._add_secret_variables(table, spec)
         _drop_unapplied_labels(table, spec)
         partner = partner_of(task)

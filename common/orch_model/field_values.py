@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from orch_model.enums import enum_word
+from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.x_orch_settings import SETTINGS
 from orch_model.x_orch_syntax import Group, Syntax
 from orch_proto import types_pb2
@@ -30,6 +31,9 @@ def _setting_syntaxes() -> Iterator[tuple[str, Syntax]]:
         elif isinstance(setting.syntax, Syntax):
             holder, name = setting.locate(ServiceSpec())
             yield f"{holder.DESCRIPTOR.full_name}.{name}", setting.syntax
+    for option in ROUTE_OPTIONS.values():
+        holder, name = option.locate(types_pb2.Route())
+        yield f"{holder.DESCRIPTOR.full_name}.{name}", option.syntax
 
 
 #: The syntaxes of orch's own settings, by the full name of their field.

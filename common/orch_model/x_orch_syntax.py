@@ -32,10 +32,13 @@ class YamlMapping(Protocol):
     def parsed(self, key: str, parse: Callable[[str], Any]) -> Any:
         """Returns what `parse` makes of a string."""
 
+    def each_parsed(self, key: str, parse: Callable[[str], Any]) -> list[Any]:
+        """Returns what `parse` makes of each item of a list, or of a single value."""
+
     def choice(self, key: str, words: tuple[str, ...]) -> str | None:
         """Returns one of `words`."""
 
-    def integer(self, key: str, minimum: int) -> int | None:
+    def integer(self, key: str, minimum: int, maximum: int = ...) -> int | None:
         """Returns an integer."""
 
     def boolean(self, key: str) -> bool | None:

@@ -14,16 +14,16 @@ from orch_compose.schema import (
     supported,
 )
 from orch_model.backups.policies import BACKUP
+from orch_model.ingress.options import ROUTE_OPTIONS, ListOf
 from orch_model.x_orch_settings import SETTINGS, OwnParser, Setting
 from orch_model.x_orch_syntax import Group
 
 ROUTE: Final[Table] = {
     "host": supported(note="a DNS name; `*.example.com` needs `certificate`"),
-    "path": supported(note="`/api` matches `/api` and everything below it; the longest match wins"),
-    "port": supported(note="the tasks' port; default: the only one in `expose`, `ports` or the image"),
-    "strip_path": supported(note="the tasks see the request without `path`"),
-    "redirect": supported(note="the host that requests are redirected to, with their path and query"),
-    "certificate": supported(note="a secret with your own certificate chain and key"),
+    **{
+        name: supported(STRING_OR_LIST if isinstance(option.syntax, ListOf) else SCALAR, option.help)
+        for name, option in ROUTE_OPTIONS.items()
+    },
 }
 HTTP_CHECK: Final[Table] = {
     "port": supported(note="default: the only one in `expose`, `ports`, the routes or the image"),

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from orch_compose.project import Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
-from orch_model.ingress.parsing import parse_address, parse_host, parse_path, tcp_ports, tcp_targets
+from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
+from orch_model.ingress.parsing import parse_address, tcp_ports, tcp_targets
+from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.rules import invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
 from orch_proto.types_pb2 import PortConfig, Route
@@ -43,21 +45,48 @@ def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Proj
 
 def _read_route(view: MappingView, project: Project) -> Route | None:
     errors = len(view.report.problems)
-    route = Route(port=view.integer("port", 1, 65535) or 0, strip_path=view.boolean("strip_path") or False)
+    route = Route()
     if not view.has("host"):
         view.error("host", "the host is missing", "", "write a name such as shop.example.com")
     route.host, route.path = view.parsed("host", parse_address) or ("", "")
     if route.path and view.has("path"):
         view.error("path", "the path is given twice", "host also has one", "remove one")
-    route.path += view.parsed("path", parse_path) or ""
-    route.redirect = view.parsed("redirect", parse_host) or ""
-    key = view.text("certificate")
-    if key in project.secrets:
-        route.certificate = project.secrets[key].name
-    elif key is not None:
-        hint = did_you_mean(key, project.secrets) or "add a secret with the certificate chain and its key"
-        view.error("certificate", f"{key!r} is not defined", "it is not in the top-level `secrets:`", hint)
+    for name, option in ROUTE_OPTIONS.items():
+        if option.closes_host and _is_empty(view, name):
+            view.error(name, "the value is empty", "", f"give it a value, or remove {name} to open the host")
+        elif option.syntax is SECRET:
+            option.store(route, _secret_name(view, name, project))
+        else:
+            option.store(route, option.syntax.read(view, name))
+    if problem := _passwords_problem(route, project):
+        view.error("passwords", f"the secret {view.text('passwords')} is not valid", problem)
     return route if len(view.report.problems) == errors else None
+
+
+def _is_empty(view: MappingView, key: str) -> bool:
+    """Returns whether a key is there with null, an empty list, or what an unset variable leaves."""
+    return key in view.node.entries and not (view.has(key) and list(view.items(key)))
+
+
+def _secret_name(view: MappingView, option: str, project: Project) -> str | None:
+    key = view.text(option)
+    if key in project.secrets:
+        return project.secrets[key].name
+    if key is not None:
+        hint = did_you_mean(key, project.secrets) or f"add {ROUTE_OPTIONS[option].help}"
+        view.error(option, f"{key!r} is not defined", "it is not in the top-level `secrets:`", hint)
+    return None
+
+
+def _passwords_problem(route: Route, project: Project) -> str:
+    """Checks a secret whose content is at hand. The managers check the others."""
+    for key, data in project.secret_data.items():
+        if data and project.secrets[key].name == route.guard.passwords:
+            try:
+                parse_passwords(data)
+            except ValueError as error:
+                return str(error)
+    return ""
 
 
 def use_exposed_port(service: MappingView, routes: Sequence[Route]) -> None:

@@ -239,6 +239,17 @@ class MappingView:
                 result.append(node.text)
         return result
 
+    def each_parsed(self, key: str, parse: Callable[[str], T]) -> list[T]:
+        """Like `parsed`, for each of the `items` as it is written. Empty ones are parsed too."""
+        result = []
+        for node, path in self.items(key):
+            text = node.text if isinstance(node, ScalarNode) else ""
+            try:
+                result.append(parse(text))
+            except ValueError as error:
+                self.report.error(node.mark, path, f"{text!r} is not valid", str(error), value=node)
+        return result
+
     def unique_strings(self, key: str) -> list[str]:
         """Returns a list of strings without duplicates or empty entries."""
         return list(dict.fromkeys(filter(None, self.strings(key))))

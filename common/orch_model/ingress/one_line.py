@@ -6,11 +6,13 @@ import re
 from collections.abc import MutableSequence
 from typing import Final
 
-from orch_model.ingress.parsing import parse_address, parse_host, parse_path
+from orch_model.ingress.options import ROUTE_OPTIONS, ListOf, RouteOption
+from orch_model.ingress.parsing import parse_address
 from orch_model.x_orch_syntax import keyed_values, split_words
 from orch_proto.types_pb2 import Route
+from orch_support.text import did_you_mean
 
-_KEYS: Final = ("host", "path", "port", "strip_path", "redirect", "certificate")
+_GUARD_KEYS: Final = [name for name, option in ROUTE_OPTIONS.items() if option.is_of_guard]
 
 
 def set_routes(routes: MutableSequence[Route], text: str) -> None:
@@ -28,32 +30,40 @@ def parse_routes(text: str) -> list[Route]:
         ValueError: it is not valid.
     """
     words = split_words(text)
-    if "strip_path" in words:
-        raise ValueError("strip_path needs a value: write strip_path=true")
+    _check_bare_words(text)
     routes: list[Route] = []
-    for key, value in keyed_values(words, "host", _KEYS):
+    for key, value in keyed_values(words, "host", ("host", *ROUTE_OPTIONS)):
         if key == "host":
             host, path = parse_address(value)
             routes.append(Route(host=host, path=path))
         elif routes:
-            _set_option(routes[-1], key, value)
+            _set_option(routes[-1], ROUTE_OPTIONS[key], value)
         else:
             raise ValueError("a route starts with its host")
     return routes
 
 
-def _set_option(route: Route, key: str, value: str) -> None:
-    if key == "path":
-        route.path += parse_path(value)
-    elif key == "port":
-        if not re.fullmatch(r"[0-9]{1,5}", value) or not 0 < int(value) < 2**16:
-            raise ValueError("port is a number from 1 to 65535")
-        route.port = int(value)
-    elif key == "redirect":
-        route.redirect = parse_host(value)
-    elif key == "certificate":
-        route.certificate = value
-    elif key == "strip_path":
-        if value not in ("true", "false"):
-            raise ValueError("strip_path is true or false")
-        route.strip_path = value == "true"
+def _check_bare_words(text: str) -> None:
+    """Refuses a word that would start another route by mistake, and so take the guard away from its host."""
+    has_guard = any(word.partition("=")[0] in _GUARD_KEYS for word in split_words(text))
+    for comma, word in re.findall(r"(,\s*)?([^\s,]+)", text):
+        if word in ROUTE_OPTIONS:
+            raise ValueError(f"{word} needs a value: write {word}={ROUTE_OPTIONS[word].syntax.metavar}")
+        if not comma or "=" in word:
+            continue
+        if has_guard:
+            advice = "repeat the key for each value (allow=A,allow=B), and put only a space between routes"
+            raise ValueError(f"{word!r} has no key: {advice}")
+        if "." not in word and (hint := did_you_mean(word, _GUARD_KEYS)):
+            raise ValueError(f"{word!r} is unknown: {hint}")
+
+
+def _set_option(route: Route, option: RouteOption, text: str) -> None:
+    if option.closes_host and not text:
+        raise ValueError(f"{option.name} is empty: give it a value, or remove it to open the host")
+    if option.closes_host and not isinstance(option.syntax, ListOf) and option.texts(route):
+        raise ValueError(f"{route.host} has {option.name} twice: remove one")
+    try:
+        option.store(route, option.syntax.parse(text))
+    except ValueError as error:
+        raise ValueError(f"{option.name}={text}: {error}") from error

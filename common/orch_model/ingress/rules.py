@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import chain
 
+from orch_model.ingress.guard_syntax import guard_problems
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_model.network.features import HOST, NONE
 from orch_model.services.autoscale import autoscale_problem
@@ -17,7 +19,7 @@ from orch_proto.types_pb2 import Route
 
 def invalid_route_reason(route: Route) -> str:
     """Returns what is wrong with a route and what to do about it, or an empty string."""
-    return next(_route_problems(route), "")
+    return next(chain(_route_problems(route), _guard_problems(route)), "")
 
 
 def _route_problems(route: Route) -> Iterator[str]:
@@ -32,11 +34,24 @@ def _route_problems(route: Route) -> Iterator[str]:
         yield f"{name} redirects to itself: redirect to another host"
     if route.redirect and (route.port or route.strip_path):
         yield f"{name} redirects, so it takes no port and no strip_path: remove them"
+    if route.redirect and (route.sticky or route.protocol):
+        yield f"{name} redirects, so sticky and protocol do not apply: remove them"
     if route.strip_path and not route.path:
         yield f"{name} has strip_path but no path: add one, or remove strip_path"
     has_certificate = route.certificate or route.certificate_id
     if is_wildcard(route.host) and not has_certificate:
         yield f"{route.host} needs its own certificate: orch cannot order wildcards"
+
+
+def _guard_problems(route: Route) -> Iterator[str]:
+    if not route.HasField("guard"):
+        return
+    name = route_name(route)
+    if route.path:
+        advice = f"guard {route.host} and list its open paths in public, or give {route.path} a host of its own"
+        yield f"{name} cannot have a guard, because a path can be spelled in too many ways: {advice}"
+    for problem in guard_problems(route.guard):
+        yield f"{name} {problem}"
 
 
 def _is_one_host(host: str) -> bool:

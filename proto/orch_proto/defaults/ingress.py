@@ -65,6 +65,8 @@ OWN_CERTIFICATE_WARNING_MS: Final = _group.add(
     "warning before your own certificate expires", 14 * 86_400_000, "ms", "default", "at most a third of its lifetime"
 )
 SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", "they are sent to nodes together")
+GUARD_PASSWORDS: Final = _group.add("passwords of a host", 256, "count", "limit", "each is an entry in the proxy")
+GUARD_PASSWORD_BYTES: Final = _group.add("a name and its password", 512, "bytes", "limit", "they travel in a header")
 ROUTE_HOLD_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )

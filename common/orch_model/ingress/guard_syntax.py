@@ -1,0 +1,81 @@
+"""Valid values of a guard. Clients bring them into normal form; managers and nodes accept only that form."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from orch_model.ingress.parsing import parse_host, parse_path
+from orch_model.ingress.syntax import is_valid_path, is_wildcard
+from orch_proto.types_pb2 import Guard
+
+#: Narrower than `ipaddress`, which also reads masks, and zones with any characters.
+_RANGE: Final = re.compile(r"[0-9A-Fa-f:.]+(/[0-9]{1,3})?")
+_NOT_A_RANGE: Final = "expected one address or range, such as 203.0.113.7, 203.0.113.0/24 or 2001:db8::/32"
+_QUERY: Final = re.compile(r"([-._~A-Za-z0-9=&]|%[0-9A-Fa-f]{2})*")
+
+
+def parse_range(text: str) -> str:
+    """Returns an address or range in CIDR notation. Raises ValueError if it is not valid."""
+    if not _RANGE.fullmatch(text.strip()):
+        raise ValueError(_NOT_A_RANGE)
+    try:
+        given = ipaddress.ip_interface(text.strip())
+    except ValueError:
+        raise ValueError(_NOT_A_RANGE) from None
+    network = given.network
+    if given.ip != network.network_address:
+        raise ValueError(f"write {given.ip} for one address, or {network} for the whole range")
+    # The proxy sees an IPv4 client by its IPv4 address.
+    if isinstance(given, ipaddress.IPv6Interface) and given.ipv4_mapped is not None:
+        return f"{given.ipv4_mapped}/{network.prefixlen - 96}"
+    return str(network)
+
+
+def parse_public_path(text: str) -> str:
+    """Returns a path that needs no guard. Raises ValueError if it is not valid."""
+    path = parse_path(text)
+    if not path:
+        raise ValueError("it would open the whole host: write a path such as /hooks, or remove the guard")
+    return path
+
+
+def parse_login(text: str) -> str:
+    """Returns ``HOST[/PATH[?QUERY]]``. A final slash stays, because it can matter to the login service.
+
+    Raises:
+        ValueError: it is not valid.
+    """
+    address, _, query = re.sub(r"(?i)^https?://", "", text.strip()).partition("?")
+    name, _, path = address.partition("/")
+    if ":" in name or is_wildcard(parse_host(name)):
+        raise ValueError("expected one host that orch routes, without a port, such as auth.example.com/verify")
+    if not is_valid_path(f"/{path}".removesuffix("/")):
+        raise ValueError("a path such as /verify has letters, digits and -._~ between slashes")
+    if not _QUERY.fullmatch(query):
+        raise ValueError("a query has letters, digits and -._~=&: escape other characters, such as a comma as %2C")
+    host = parse_host(name)
+    target = f"{path}?{query}" if query else path
+    return f"{host}/{target}" if target else host
+
+
+def guard_problems(guard: Guard) -> Iterator[str]:
+    """Yields what is wrong with a declared guard. Each text follows the name of its route."""
+    if not (guard.allow or guard.passwords or guard.passwords_id or guard.login):
+        found = "has public but no guard" if guard.public else "has an empty guard"
+        yield f"{found}, so all of it is open: add allow, passwords or login"
+    yield from _value_problems("allow", guard.allow, parse_range)
+    yield from _value_problems("public", guard.public, parse_public_path)
+    if guard.login:
+        yield from _value_problems("login", [guard.login], parse_login)
+
+
+def _value_problems(key: str, values: Iterable[str], parse: Callable[[str], str]) -> Iterator[str]:
+    for value in values:
+        try:
+            if (normal := parse(value)) != value:
+                yield f"cannot have {key} {value!r}: write {normal}"
+        except ValueError as error:
+            yield f"cannot have {key} {value!r}: {error}"

@@ -1,0 +1,156 @@
+"""The options of a route, one row each. Stack files, flags, labels, plans, exports and help all follow from it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from orch_model.ingress.guard_syntax import parse_login, parse_public_path, parse_range
+from orch_model.ingress.parsing import parse_host, parse_path
+from orch_model.x_orch_syntax import Choice, Switch, Syntax, Text, YamlMapping
+from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, ROUTE_PROTOCOL_UNSPECIFIED, Route
+from orch_support.units import MAX_UINT32, format_duration_ms, parse_duration_ms
+
+_DAY_S: Final = 24 * 3600
+_YEAR_S: Final = 365 * _DAY_S
+
+
+class _Port(Syntax):
+    metavar = "PORT"
+
+    def parse(self, text: str) -> int:
+        if not re.fullmatch(r"[0-9]{1,5}", text) or not 0 < int(text) < 2**16:
+            raise ValueError("port is a number from 1 to 65535")
+        return int(text)
+
+    def read(self, mapping: YamlMapping, key: str) -> int | None:
+        return mapping.integer(key, 1, 65535)
+
+
+class _MaxAge(Syntax):
+    metavar = "true|false|DURATION"
+
+    def parse(self, text: str) -> int | None:
+        if text.lower() in ("true", "false"):
+            return _YEAR_S if text.lower() == "true" else None
+        try:
+            seconds, rest = divmod(parse_duration_ms(text), 1000)
+        except ValueError:
+            raise ValueError("expected true (one year), false, or a duration such as 30d") from None
+        if rest or seconds > MAX_UINT32:
+            raise ValueError(f"expected whole seconds, and at most {MAX_UINT32 // _DAY_S}d")
+        return seconds
+
+    def read(self, mapping: YamlMapping, key: str) -> Any:
+        return next(iter(mapping.each_parsed(key, self.parse)), None)  # unlike `parsed`, it accepts a Boolean
+
+    def spell(self, value: int) -> object:
+        if value == _YEAR_S:
+            return True
+        days, rest = divmod(value, _DAY_S)
+        return f"{days}d" if days and not rest else format_duration_ms(value * 1000)
+
+
+class ListOf(Syntax):
+    """A list in a file. On one line, the key is repeated for each item."""
+
+    def __init__(self, metavar: str, parse: Callable[[str], str]) -> None:
+        self.metavar = metavar
+        self._parse = parse
+
+    def parse(self, text: str) -> list[str]:
+        """Returns a list of one item."""
+        return [self._parse(text)]
+
+    def read(self, mapping: YamlMapping, key: str) -> list[str]:
+        """Returns the valid items."""
+        return mapping.each_parsed(key, self._parse)
+
+
+#: A key of the top-level ``secrets`` in a file, and a full name on one line.
+SECRET: Final = Text("SECRET")
+
+
+class RouteOption(NamedTuple):
+    """A row of `ROUTE_OPTIONS`."""
+
+    name: str
+    #: The dotted path of its field in `Route`.
+    field: str
+    syntax: Syntax
+    help: str
+
+    @property
+    def is_of_guard(self) -> bool:
+        """Whether it is a part of the guard."""
+        return self.field.startswith("guard.")
+
+    @property
+    def closes_host(self) -> bool:
+        """Whether it keeps clients out. An empty value must then not count as a missing one."""
+        return self.is_of_guard and self.name != "public"
+
+    def locate(self, route: Route) -> tuple[Any, str]:
+        """Returns the message that has the field, and the field's name."""
+        return route.guard if self.is_of_guard else route, self.field.removeprefix("guard.")
+
+    def store(self, route: Route, value: Any) -> None:
+        """Sets the field to a value from its `Syntax`, or adds to its list. None changes nothing."""
+        holder, name = self.locate(route)
+        if isinstance(value, list):
+            for item in value:
+                getattr(holder, name).append(item)
+        elif value is not None:
+            setattr(holder, name, route.path + value if name == "path" else value)
+
+    def texts(self, route: Route) -> list[str]:
+        """Returns its values as a flag has them. There are none if it is not set."""
+        holder, name = self.locate(route)
+        value = next((value for field, value in holder.ListFields() if field.name == name), None)
+        if value is None:
+            return []
+        if isinstance(self.syntax, ListOf):
+            return list(value)
+        spelled = self.syntax.spell(value)
+        return ["true" if spelled is True else str(spelled)]
+
+
+_ROWS: Final = (
+    RouteOption(
+        "path",
+        "path",
+        Text("PATH", parse_path),
+        "`/api` matches `/api` and everything below it; the longest match wins",
+    ),
+    RouteOption("port", "port", _Port(), "the tasks' port; default: the only one in `expose`, `ports` or the image"),
+    RouteOption("strip_path", "strip_path", Switch(), "the tasks see the request without `path`"),
+    RouteOption(
+        "redirect",
+        "redirect",
+        Text("HOST", parse_host),
+        "the host that requests are redirected to, with their path and query",
+    ),
+    RouteOption("certificate", "certificate", SECRET, "a secret with your own certificate chain and key"),
+    RouteOption("allow", "guard.allow", ListOf("RANGE", parse_range), "the addresses and ranges that may use the host"),
+    RouteOption("passwords", "guard.passwords", SECRET, "a secret with a NAME:PASSWORD line for each user"),
+    RouteOption(
+        "login", "guard.login", Text("HOST/PATH", parse_login), "a routed service that decides about each request"
+    ),
+    RouteOption(
+        "public",
+        "guard.public",
+        ListOf("PATH", parse_public_path),
+        "paths to which `allow`, `passwords` and `login` do not apply",
+    ),
+    RouteOption("sticky", "sticky", Switch(), "a cookie keeps each client with one task"),
+    RouteOption(
+        "protocol",
+        "protocol",
+        Choice(http=ROUTE_PROTOCOL_UNSPECIFIED, h2c=ROUTE_PROTOCOL_H2C),
+        "http (default), h2c: what the tasks speak; gRPC needs h2c",
+    ),
+    RouteOption("hsts", "hsts_s", _MaxAge(), "how long browsers use only HTTPS for the host; true is one year"),
+)
+#: The rows by name. A route also has its ``host``.
+ROUTE_OPTIONS: Final = {row.name: row for row in _ROWS}

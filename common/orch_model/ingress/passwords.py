@@ -1,0 +1,53 @@
+"""Reads the secret that a route names in ``passwords``. No message repeats any of its content."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from typing import Final
+
+from orch_proto import defaults
+
+#: What htpasswd and crypt(3) write.
+_HASH: Final = re.compile(r"\$\$?(apr1|1|2[abxy]?|5|6|7|g?y|argon2(id|i|d))\$.*\$.{20}|\{S?SHA\}.{28}")
+#: RFC 7617, section 2, forbids them.
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
+
+
+def parse_passwords(data: bytes) -> list[bytes]:
+    """Returns each ``NAME:PASSWORD`` as a client sends it. Empty lines and those that start with # are skipped.
+
+    A password may have colons. A name may have several passwords, so that one can be replaced without a gap.
+
+    Raises:
+        ValueError: a line is not valid, or there are none or too many.
+    """
+    found: dict[bytes, None] = {}
+    for number, line in enumerate(data.removeprefix(codecs.BOM_UTF8).splitlines(), 1):
+        if not line.strip() or line.lstrip().startswith(b"#"):
+            continue
+        if problem := _line_problem(line):
+            raise ValueError(f"line {number} {problem}")
+        found[line] = None
+        if len(found) > defaults.GUARD_PASSWORDS:
+            raise ValueError(f"it has more than {defaults.GUARD_PASSWORDS} passwords: use login for so many users")
+    if not found:
+        raise ValueError("it has no passwords: write one NAME:PASSWORD on each line")
+    return list(found)
+
+
+def _line_problem(line: bytes) -> str:
+    if len(line) > defaults.GUARD_PASSWORD_BYTES:
+        return f"is longer than {defaults.GUARD_PASSWORD_BYTES} bytes: shorten it"
+    try:
+        text = line.decode()
+    except UnicodeDecodeError:
+        return "is not UTF-8: save the file in that encoding"
+    name, _, password = text.partition(":")
+    if not name or not password:
+        return "lacks a name or a password: write NAME:PASSWORD"
+    if _CONTROL.search(text) or name != name.strip() or password != password.strip():
+        return "has a control character, or a space around its name or password: remove it"
+    if _HASH.match(password):
+        return "has an htpasswd hash, which the proxy could only check after a reload: write the password itself"
+    return ""
