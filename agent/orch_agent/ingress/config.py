@@ -8,10 +8,12 @@ from collections.abc import Iterable, Mapping
 from ipaddress import ip_network
 from typing import Final
 
+from orch_agent.ingress import guard_rules
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
 #: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE``. The longest key wins.
+#: `orch_agent.ingress.guards.naming` adds a last field.
 ROUTES_MAP: Final = "routes.map"
 #: The routed hosts. A wildcard does not apply to them, whatever their paths.
 HOSTS_MAP: Final = "hosts.map"
@@ -22,7 +24,7 @@ TRUSTED_MAP: Final = "trusted.map"
 HOLDING_MAP: Final = "holding.map"
 #: Its values. A replacement may have to wait for a draining task, so requests are then held twice as long.
 EMPTY, DRAINING = "empty", "draining"
-MAPS: Final = (SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
+MAPS: Final = (guard_rules.GUARDS_MAP, SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
 #: A histogram of each backend's response times. HAProxy's own `rtime` will not do: it is a moving average over about
@@ -128,6 +130,7 @@ global
   stats timeout 1h
   default-path origin "$DIRECTORY"
   lua-load-per-thread "$DIRECTORY/hold.lua"
+  lua-load-per-thread "$DIRECTORY/guards.lua"
   log ring@{LOG_RING} local0
   ssl-default-bind-options ssl-min-ver TLSv1.2
 
@@ -164,6 +167,7 @@ CLIENT_ACLS
   # After a reload, the old process cannot be updated. It passes the requests of its clients on to the new one.
   http-request set-log-level silent
   http-request allow if {{ stopping }}
+  {guard_rules.ROUTE_QUESTION}
 
   http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
   http-request set-var(txn.client) src
@@ -199,6 +203,7 @@ if challenge !{{ var(txn.route),field(5,:) -m str True }}
 if {{ var(txn.thumbprint) -m found }}
   http-request return status 404 content-type text/plain string "no route for this host and path\n" \
 unless {{ var(txn.route) -m found }}
+  {guard_rules.CHECK}
   use_backend %[var(txn.route),field(1,:)] if {{ var(txn.route) -m found }}
   default_backend successor
 
@@ -242,10 +247,12 @@ hdr Retry-After 5 hdr Cache-Control no-store
   http-request deny deny_status 503 if {{ var(txn.hold) -m found }} {{ be_conn gt CROWD }}
   http-request lua.hold if {{ var(txn.hold) -m str {DRAINING} }}
   http-request lua.hold if {{ var(txn.hold) -m found }}
+  {guard_rules.AFTER_HOLD}
   http-request set-var(txn.is_passed_on) bool(1) if {{ stopping }}
   http-request allow if {{ var(txn.is_passed_on) -m found }}
   http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips
   http-request redirect prefix https://%[var(txn.route),field(3,:)] code 308 if redirects
+  {guard_rules.TO_TASK}
   {_REMOVE_FORGEABLE}
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
   http-request del-header Connection if {{ req.hdr(connection) -i -m beg x- }}
@@ -281,15 +288,17 @@ def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
 def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
     """Returns the files that do not depend on the routes, by name."""
     hold = _HOLD.replace("HOLD_MS", str(hold_ms))
+    guards = guard_rules.script(hold_ms, routes_map=ROUTES_MAP, hosts_map=HOSTS_MAP, successor_socket=SUCCESSOR_SOCKET)
     main = _MAIN.replace("CROWD", str(crowd))
     local = (*_LOOPBACK, *local_clients)
     acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)
     acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)
     main = main.replace("CLIENT_ACLS", "\n".join(acls))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
-    checksum = zlib.crc32((hold + main).encode())
+    checksum = zlib.crc32((hold + guards + main).encode())
     return {
         "hold.lua": hold,
+        "guards.lua": guards,
         CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",
         f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",  # read last, so errors in others are still printed
     }

@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
 from orch_agent.errors import CommandRefused, LinkRefused
-from orch_agent.ingress import config, desired
+from orch_agent.ingress import config, desired, guards
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
+from orch_agent.ingress.guard_rules import GUARDS_MAP
 from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, TIME_COUNTERS, Sample
 from orch_agent.ingress.runtime_api import RuntimeApi
@@ -140,6 +141,7 @@ class Driver:
         self._maps: dict[str, dict[str, str]] = {}
         #: The maps that a process with an older configuration lacks. Only their files change, for the next process.
         self._unknown_maps: set[str] = set()
+        self._unused_guards = guards.UnusedGuards()
         self._routes_of_host: Counter[str] = Counter()
         #: The file names of each host's certificates. There are two while one is replaced.
         self.certificates: dict[str, list[str]] = {}
@@ -214,6 +216,8 @@ class Driver:
         entries = self._maps[name]
         if entries.get(key) == value:
             return
+        if name == config.ROUTES_MAP and guards.named_in(entries.get(key, "")):
+            self._unused_guards.may_exist = True
         if name not in self._unknown_maps:
             verb = "set" if key in entries else "add"
             await self.api.do(f"del map {name} {key}" if value is None else f"{verb} map {name} {key} {value}")
@@ -261,6 +265,50 @@ class Driver:
             await self.api.ask(f"del ssl cert {name}")
             raise
 
+    # ---- guards ------------------------------------------------------------------------------------
+
+    async def guard_routes(self, services: Iterable[dispatcher.ServiceEndpoints]) -> None:
+        """Applies guards to the routes that HAProxy already has. That needs no network, free backend or reload."""
+        for service in services:
+            for backend in self._by_service.get(service.service_id, {}).values():
+                if backend.route and backend.route.host in service.guards:
+                    await self._guard_route(backend, backend.route, service)
+        if config.ROUTES_MAP in self._changed_files:
+            self.save()
+            await self.api.info()  # fails if HAProxy has just restarted, perhaps from the previous files
+
+    async def _guard_route(self, backend: Backend, route: RouteKey, service: dispatcher.ServiceEndpoints) -> None:
+        key = f"{route.host}{route.path}/"
+        entry = self._maps[config.ROUTES_MAP].get(key, "")
+        if entry.startswith(f"{backend.name}:"):
+            await self._set_entry(config.ROUTES_MAP, key, await self._with_guard(entry, service, route.host))
+        if not self._can_serve(service, route.host):
+            await self._hold(backend)
+            for server_key, server in backend.servers.items():
+                await self._set_server(backend, server_key, replace(server, weight=0))
+
+    def _can_serve(self, service: dispatcher.ServiceEndpoints, host: str) -> bool:
+        """A process that does not know guards gets no servers for their hosts. It holds requests for its successor."""
+        return host not in service.guards or GUARDS_MAP not in self._unknown_maps
+
+    async def _with_guard(self, entry: str, service: dispatcher.ServiceEndpoints, host: str) -> str:
+        """Adds the host's guard to HAProxy, and returns a route's entry that names it."""
+        entry = guards.naming(entry, service, host)
+        name = guards.named_in(entry)
+        if name and guards.main_key(name) not in self._maps[GUARDS_MAP]:
+            entries = guards.entries(name, service.guards[host])
+            if not entries:
+                log.warning("ingress.guard_invalid", host=host, then="denying all requests")
+            for key, value in entries.items():
+                await self._set_entry(GUARDS_MAP, key, value)
+        return entry
+
+    async def remove_unused_guards(self) -> None:
+        """Removes the guards that no route has named for a while."""
+        route_entries = self._maps[config.ROUTES_MAP].values()
+        for key in self._unused_guards.expired(self._maps[GUARDS_MAP], route_entries, time.monotonic()):
+            await self._set_entry(GUARDS_MAP, key, None)
+
     # ---- routes and servers ------------------------------------------------------------------------
 
     def missing_backends(self, routes: Collection[RouteKey], service_id: str) -> int:
@@ -274,6 +322,7 @@ class Driver:
 
         Returns:
             False if the network refused its new tasks. It then keeps those of its tasks that HAProxy already has.
+            Also False if HAProxy must reload before it can apply a guard.
         """
         present = {backend.route for backend in self._by_service.get(service_id, {}).values()}
         for key in routes.keys() - present:
@@ -283,12 +332,14 @@ class Driver:
             backend.route = key
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
         ports: dict[RouteKey | None, dict[RouteEndpoint, int]] = {
-            key: _ports(route, endpoints, service) for key, route in routes.items() if not route.redirect
+            key: _ports(route, endpoints, service)
+            for key, route in routes.items()
+            if not route.redirect and self._can_serve(service, key.host)
         }
         wanted = [(each.task_id, port) for of_route in ports.values() for each, port in of_route.items()]
         stopping = {each.task_id for on in service.networks for each in on.silent if each.ends_streams}
         addresses = self._targets(service_id)
-        is_complete = True
+        is_complete = all(self._can_serve(service, key.host) for key in routes)
         try:
             # The old targets stay until `retire` has deleted their servers.
             addresses = await self._network.set_route_targets(service_id, [*addresses, *wanted])
@@ -300,7 +351,7 @@ class Driver:
             servers = _servers(service_id, service, ports.get(backend.route, {}), addresses)
             backend.retiring = backend.servers.keys() - servers.keys()
             backend.stopping = stopping
-            await self._set_backend(backend, route, servers)
+            await self._set_backend(backend, route, servers, service)
             task_ids = {key.task_id for key in backend.servers}
             backend.dead.update(task_ids, endpoints, service, self._network.lost_nodes, time.monotonic())
             await self._end_dead_requests(backend)
@@ -308,11 +359,17 @@ class Driver:
                 self.retiring.add(service_id)
         return is_complete
 
-    async def _set_backend(self, backend: Backend, route: Route | None, servers: Mapping[ServerKey, Server]) -> None:
+    async def _set_backend(
+        self,
+        backend: Backend,
+        route: Route | None,
+        servers: Mapping[ServerKey, Server],
+        service: dispatcher.ServiceEndpoints,
+    ) -> None:
         """Changes a backend in an order in which every request either finds an enabled server or is held."""
         # Servers are enabled before the route is added, and disabled after it is removed.
         if route is None:
-            await self._set_route(backend, None)
+            await self._set_route(backend, None, service)
         has_servers = any(server.weight for server in servers.values())
         if not has_servers:
             await self._hold(backend)
@@ -321,7 +378,7 @@ class Driver:
             await self._set_server(backend, key, servers[key])
         if has_servers:
             await self._set_entry(config.HOLDING_MAP, backend.name, None)
-        await self._set_route(backend, route)
+        await self._set_route(backend, route, service)
         for key in backend.retiring:
             await self._set_server(backend, key, Server(backend.servers[key].address, weight=0))
 
@@ -336,7 +393,7 @@ class Driver:
         backends = self._by_service.get(service_id, {}).values()
         return {(key.task_id, key.port): each.address for backend in backends for key, each in backend.servers.items()}
 
-    async def _set_route(self, backend: Backend, route: Route | None) -> None:
+    async def _set_route(self, backend: Backend, route: Route | None, service: dispatcher.ServiceEndpoints) -> None:
         if route is not None:
             backend.removed_at_s = None
         elif not backend.removed_at_s:
@@ -348,7 +405,8 @@ class Driver:
         old = self._maps[config.ROUTES_MAP].get(key)
         if route is not None:
             value = f"{backend.name}:{service_id}:{route.redirect}:{path if route.strip_path else ''}"
-            await self._set_entry(config.ROUTES_MAP, key, f"{value}:{bool(route.certificate_id)}")
+            value += f":{bool(route.certificate_id)}"
+            await self._set_entry(config.ROUTES_MAP, key, await self._with_guard(value, service, host))
             if old is None:
                 self._routes_of_host[host] += 1
         elif old is not None and old.startswith(f"{backend.name}:"):  # otherwise another service has taken it over

@@ -213,6 +213,8 @@ class Ingress:
             else:
                 await self._terminate()
             return not self.process.is_enabled
+        services = self._assigned().services
+        await driver.guard_routes([services[key] for key in self._changed if key in services])  # before a reload
         if (is_new or check_process) and not await self._is_current(driver):
             return False
         if not await self._update(driver):
@@ -236,7 +238,10 @@ class Ingress:
                 return False
         assigned = self._assigned()
         changed = {key: self._routes(key) for key in self._changed}
+        # Assignments change during a round, and routes must not get the guards of a later one.
+        services = {key: assigned.services.get(key, ServiceEndpoints()) for key in changed}
         self._changed.clear()
+        await driver.guard_routes(services.values())
         if assigned.ingress is not None:
             await driver.set_map(config.SETTINGS_MAP, desired.settings(assigned.ingress))
             await driver.set_map(config.TRUSTED_MAP, desired.trusted_ranges(assigned.ingress))
@@ -253,12 +258,13 @@ class Ingress:
             if driver.missing_backends(routes, service_id) > len(driver.free):
                 self._changed.add(service_id)
                 continue
-            service = assigned.services.get(service_id, ServiceEndpoints())
+            service = services[service_id]
             is_complete = await driver.set_service(service_id, routes, service)
             if is_complete and routes:
                 self._served[service_id] = list(routes.values())
             else:
                 self._served.pop(service_id, None)
+        await driver.remove_unused_guards()
         driver.save()  # before any address is given up
         for service_id in list(driver.retiring):
             await driver.retire(service_id)

@@ -103,6 +103,10 @@ class Rig:
         self.endpoints: dict[str, list[RouteEndpoint]] = {}
         self.targets: dict[str, set[tuple[str, int]]] = {}
         self.max_targets = 1000
+        #: The network process hangs while a test holds this.
+        self.network_lock = asyncio.Lock()
+        #: What serves the connections of the tasks that do not run the usual server.
+        self.programs: dict[str, Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]] = {}
         self.haproxy_user_id = 0
         self.lost_nodes: frozenset[str] = frozenset()
         #: The open connections of each task, and the requests for /slow that wait for `release`.
@@ -167,7 +171,8 @@ class Rig:
         """See `RouteNetwork`."""
         if len(set(targets)) > self.max_targets:
             raise LinkRefused("limit", "too many targets")
-        self.targets[service_id] = set(targets)
+        async with self.network_lock:
+            self.targets[service_id] = set(targets)
         return {each: f"127.0.0.1:{self._servers[each[0]].sockets[0].getsockname()[1]}" for each in targets}
 
     async def _serve(self, task: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -204,7 +209,7 @@ class Rig:
         self.endpoints[service] = [RouteEndpoint(each, 1) if isinstance(each, str) else each for each in tasks]
         for task in {each.task_id for each in self.endpoints[service]} - self._servers.keys():
             self._servers[task] = await asyncio.start_server(
-                lambda *ends, task=task: self._serve(task, *ends), "127.0.0.1"
+                self.programs.get(task, functools.partial(self._serve, task)), "127.0.0.1"
             )
         self.assigned.services[service] = dispatcher.ServiceEndpoints(service_id=service, routes=routes, **rest)
         hosts = {route.host for each in self.assigned.services.values() for route in each.routes}

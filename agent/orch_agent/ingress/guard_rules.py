@@ -1,0 +1,88 @@
+"""The parts of HAProxy's configuration that apply guards. guards.lua has their actions.
+
+They deny in the frontend, so a route's backend neither counts nor holds a stranger's request.
+HAProxy carries on after an error in Lua, so a rule after each action denies unless it has finished.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from orch_proto import defaults
+
+#: See `orch_agent.ingress.guards.entries`. The longest key wins.
+GUARDS_MAP: Final = "guards.map"
+_LOOKUP: Final = f"map_beg({GUARDS_MAP})"
+#: Only a login service may say who the user is.
+_IDENTITY_PREFIXES: Final = ("remote-", "x-auth-request-", "x-authentik-")
+#: Some frameworks take the path from these, and would serve another one than the guard has seen.
+_PATH_HEADERS: Final = "(.*-)?(original|rewrite|override|unencoded|request)-(url|uri|path)$|script-name$"
+_FORGEABLE: Final = "|".join((*_IDENTITY_PREFIXES, _PATH_HEADERS)).replace("-", "[^a-z0-9]")
+#: No program reads this as another path: it has no escapes, semicolons, backslashes, or empty or dot segments.
+_PLAIN_PATH: Final = "^(/[.]?[-_~@A-Za-z0-9][-._~@:,=+A-Za-z0-9]*)*/?$"
+_TEXT: Final = "content-type text/plain hdr Cache-Control no-store string"
+_UNAVAILABLE: Final = rf'return status 503 hdr Retry-After 5 {_TEXT} "access cannot be checked; try again later\n"'
+
+#: The proxy asks a login service through the successor's socket, which only its own user can open.
+#: Only such a question has no source address.
+ROUTE_QUESTION: Final = f"""\
+acl has_source src -m found
+  http-request lua.route_question if !has_source
+  http-request {_UNAVAILABLE} if !has_source !{{ var(txn.is_question) -m found }}
+  http-request allow if !has_source"""
+
+#: The frontend's last rules for requests. Those for an open host pass only the first.
+CHECK: Final = rf"""http-request allow unless {{ var(txn.route),field(3,@) -m len 1: }}
+  http-request redirect prefix https://%[var(txn.host)] code 308 if {{ var(txn.proto) -m str http }}
+  http-request set-var(txn.guard) var(txn.route),field(3,@)
+  http-request set-var(txn.parts) var(txn.guard),concat(/parts),{_LOOKUP}
+  http-request {_UNAVAILABLE} unless {{ var(txn.parts) -m found }}
+  acl needs_address var(txn.parts),field(1,:) -m len 1:
+  acl needs_password var(txn.parts),field(2,:) -m len 1:
+  acl needs_login var(txn.parts),field(3,:) -m len 1:
+  http-request del-header '^({_FORGEABLE})' -m reg
+  http-request del-header Connection if {{ req.fhdr(connection) -i -m sub remote }}
+
+  # Browsers also send the password to public paths, whose tasks must not see it either.
+  http-request set-var(req.given) "req.fhdr(authorization),word(2,' ')" \
+if needs_password {{ req.fhdr(authorization) -i -m beg "basic " }}
+  http-request set-var(req.digest) var(txn.parts),field(2,:),concat(,req.given),sha2(256),hex \
+if {{ var(req.given) -m found }}
+  http-request set-var(txn.has_password) var(txn.guard),concat(/password/,req.digest),{_LOOKUP} if needs_password
+
+  http-request set-var(req.is_public) var(txn.guard),concat(/public,txn.path,/),{_LOOKUP} \
+if {{ var(txn.path) -m reg {_PLAIN_PATH} }}
+  # A simple server would take an absolute URL for a path.
+  http-request set-uri %[pathq] if {{ var(req.is_public) -m found }}
+  http-request allow if {{ var(req.is_public) -m found }}
+
+  http-request set-var-fmt(req.address) %[var(txn.client),hex,length]/%[var(txn.client),hex] if needs_address
+  http-request return status 403 {_TEXT} "this site is closed to your address\n" \
+if needs_address !{{ var(txn.guard),concat(/allow/,req.address),{_LOOKUP} -m found }}
+  http-request return status 401 hdr WWW-Authenticate 'Basic realm="restricted", charset="UTF-8"' \
+{_TEXT} "this site needs a name and a password\n" if needs_password !{{ var(txn.has_password) -m found }}
+  http-request lua.login if needs_login
+  http-request {_UNAVAILABLE} if needs_login !{{ var(txn.admitted) -m found }}"""
+
+#: A request whose guard has changed while it was held starts again.
+AFTER_HOLD: Final = f"""\
+http-request lua.compare_guard if {{ var(txn.hold) -m found }}
+  http-request {_UNAVAILABLE} if {{ var(txn.hold) -m found }} !{{ var(txn.is_compared) -m found }}"""
+
+#: For a request that is not passed on, because the successor needs the password. A question already has its headers.
+TO_TASK: Final = f"""\
+http-request del-header Authorization if {{ var(txn.has_password) -m found }}
+  http-request set-timeout server {defaults.ROUTE_LOGIN_MS}ms if {{ var(txn.is_question) -m found }}
+  http-request allow if {{ var(txn.is_question) -m found }}
+  http-response lua.add_login_cookies if {{ var(txn.login_cookies) -m found }}"""
+
+
+def script(hold_ms: int, **file_names: str) -> str:
+    """Returns guards.lua, after the constants that it needs."""
+    constants = {name.upper(): repr(value) for name, value in (file_names | {"guards_map": GUARDS_MAP}).items()}
+    constants["IDENTITY_PREFIXES"] = f"{{{', '.join(map(repr, _IDENTITY_PREFIXES))}}}"
+    # A question may be held twice, and must then connect and get its answer.
+    constants["QUESTION_S"] = str(2 * (hold_ms + defaults.ROUTE_LOGIN_MS) // 1000)
+    head = "".join(f"local {name} = {value}\n" for name, value in constants.items())
+    return head + Path(__file__).with_name("guards.lua").read_text()

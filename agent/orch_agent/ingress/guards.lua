@@ -1,0 +1,168 @@
+-- The actions of guard_rules.py, which also defines the constants that are missing here.
+--
+-- HAProxy's own HTTP client repeats a request that times out, reads a body of any size, and cannot use the successor's
+-- socket. A plain socket is enough, because its other end is HAProxy, which has validated the answer.
+
+local routes, hosts = Map.new(ROUTES_MAP, Map._beg), Map.new(HOSTS_MAP, Map._str)
+local guards = Map.new(GUARDS_MAP, Map._beg)
+local SOCKET = os.getenv("DIRECTORY") .. "/" .. SUCCESSOR_SOCKET
+-- A reply must fit in one buffer.
+local REPLY_BYTES = 28000
+local TO_LOGIN = {
+  "cookie", "authorization", "proxy-authorization", "accept", "accept-language", "user-agent", "origin",
+  "x-requested-with",
+}
+local TO_CLIENT = {
+  "location", "set-cookie", "www-authenticate", "proxy-authenticate", "retry-after", "content-type",
+  "content-security-policy", "x-frame-options",
+}
+
+local function find_route(host, path)
+  local key = hosts:lookup(host) and host or host:gsub("^[^.]+", "*")
+  return routes:lookup(key .. path .. "/")
+end
+
+local function present_route(txn)
+  return find_route(txn:get_var("txn.host"), txn:get_var("txn.path") or "")
+end
+
+local function owner_of(route) return route:match("@(%x+)") end
+local function guard_of(route) return route:match("@%x+@(%x+)") end
+local function is_localhost(host) return ("." .. host):find("%.localhost$") end
+
+-- Returns the host, the path and the owner of a guard's login service.
+local function login_of(parts)
+  local host, path, owner = parts:match("([^:/]*)([^:]*):([^:]*)$")
+  return host, path == "" and "/" or path, owner
+end
+
+-- A question passes no guard, so it cannot cause another. Therefore it must not reach what another owner has closed.
+local function may_ask(asking_host, asking_route, host, path, route)
+  if owner_of(asking_route) == owner_of(route) then return true end
+  if is_localhost(host) and not is_localhost(asking_host) then return false end
+  return not guard_of(route) or guards:lookup(guard_of(route) .. "/public" .. path .. "/")
+end
+
+-- Routes a question, if it goes to the login service of the request that it describes.
+core.register_action("route_question", {"http-req"}, function(txn)
+  local asking_host = txn.sf:req_fhdr("x-forwarded-host")
+  local asking_route = find_route(asking_host, txn.sf:req_fhdr("x-forwarded-uri"):match("^[^?]*"))
+  local guard = asking_route and guard_of(asking_route)
+  local parts = guard and guards:lookup(guard .. "/parts")
+  if not parts then return end
+  local host, path, owner = login_of(parts)
+  if host ~= txn.sf:req_fhdr("host") or path ~= txn.sf:pathq() then return end
+  local route = find_route(host, path)
+  if not route or owner_of(route) ~= owner then return end
+  local redirects = route:find("^[^:]*:[^:]*:[^:]")
+  if redirects or not may_ask(asking_host, asking_route, host, path, route) then return end
+  txn:set_var("txn.route", route)
+  txn:set_var("txn.host", host)
+  txn:set_var("txn.path", path)
+  txn:set_var("txn.proto", "https")
+  txn:set_var("txn.is_question", true)
+end)
+
+local function question(txn)
+  local host, path = login_of(txn:get_var("txn.parts"))
+  local lines = {
+    "PROXY UNKNOWN",
+    "GET " .. path .. " HTTP/1.0", -- so that the answer has no chunks
+    "host: " .. host,
+    "x-forwarded-proto: https",
+    "x-forwarded-host: " .. txn:get_var("txn.host"),
+    "x-forwarded-method: " .. txn.sf:method(),
+    "x-forwarded-uri: " .. txn.sf:pathq(),
+    "x-forwarded-for: " .. txn:get_var("txn.client"),
+    "x-real-ip: " .. txn:get_var("txn.client"),
+  }
+  local given = txn.http:req_get_headers()
+  if txn:get_var("txn.has_password") then given.authorization = nil end
+  for _, name in ipairs(TO_LOGIN) do
+    if given[name] then
+      table.insert(lines, name .. ": " .. table.concat(given[name], name == "cookie" and "; " or ", ", 0))
+    end
+  end
+  assert(not table.concat(lines):find("[\r\n]"), "a request has a line break in a field")
+  return table.concat(lines, "\r\n") .. "\r\n\r\n"
+end
+
+-- Returns the answer, or its start if it is too long or too slow.
+local function exchange(request)
+  local socket, text, deadline = core.tcp(), "", core.now().sec + QUESTION_S
+  socket:settimeout(QUESTION_S)
+  if socket:connect(SOCKET) and socket:send(request) then
+    repeat
+      local part = socket:receive(1024) or ""
+      text = text .. part
+    until part == "" or #text > REPLY_BYTES or core.now().sec > deadline
+  end
+  socket:close()
+  return text
+end
+
+-- Returns the status, the values of each header, and the body. The status is 0 unless all headers have arrived.
+local function parse(text)
+  local status, head, body = text:match("^HTTP/%S+ (%d+)(.-)\r\n\r\n(.*)")
+  if not status then return 0 end
+  local headers = {}
+  for name, value in head:gmatch("\r\n([^:]+): ?([^\r]*)") do
+    headers[name] = headers[name] or {}
+    table.insert(headers[name], value)
+  end
+  if #text > REPLY_BYTES or headers["transfer-encoding"] or headers["content-encoding"] then
+    headers["content-type"], body = {"text/plain"}, "sign in to use this site\n"
+  end
+  return tonumber(status), headers, body
+end
+
+local function is_identity(name)
+  for _, prefix in ipairs(IDENTITY_PREFIXES) do
+    if name:sub(1, #prefix) == prefix then return true end
+  end
+end
+
+local function admit(txn, headers)
+  for name, values in pairs(headers) do
+    if is_identity(name) then
+      txn.http:req_add_header(name, table.concat(values, ","))
+      -- A client could fill the buffer, so that a header which restricts it is left out.
+      if txn.f:req_fhdr_cnt(name) ~= 1 then return end
+    end
+  end
+  if headers["set-cookie"] then txn:set_var("txn.login_cookies", table.concat(headers["set-cookie"], "\n")) end
+  txn:set_var("txn.admitted", true)
+end
+
+local function refuse(txn, status, headers, body)
+  local reply = txn:reply{status = status, body = body, headers = {["cache-control"] = {"no-store"}}}
+  for _, name in ipairs(TO_CLIENT) do
+    for _, value in ipairs(headers[name] or {}) do reply:add_header(name, value) end
+  end
+  txn:done(reply)
+end
+
+core.register_action("login", {"http-req"}, function(txn)
+  local status, headers, body = parse(exchange(question(txn)))
+  if present_route(txn) ~= txn:get_var("txn.route") or txn.sf:stopping() ~= "0" then
+    -- The guard or the backend may be another by now. Without a route, the request is passed on and starts again.
+    txn:unset_var("txn.route")
+    txn:set_var("txn.admitted", true)
+  elseif status >= 200 and status < 300 then
+    admit(txn, headers)
+  elseif status >= 300 and status < 500 then
+    refuse(txn, status, headers, body)
+  end
+end)
+
+core.register_action("add_login_cookies", {"http-res"}, function(txn)
+  for cookie in txn:get_var("txn.login_cookies"):gmatch("[^\n]+") do txn.http:res_add_header("set-cookie", cookie) end
+  -- A shared cache must not give the session to others.
+  txn.http:res_add_header("cache-control", "private")
+end)
+
+core.register_action("compare_guard", {"http-req"}, function(txn)
+  local route = present_route(txn)
+  if route and guard_of(route) ~= guard_of(txn:get_var("txn.route")) then txn:set_var("txn.is_passed_on", true) end
+  txn:set_var("txn.is_compared", true)
+end)
