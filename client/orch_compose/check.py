@@ -5,12 +5,13 @@ Each file is checked before merging, so that every message points to a line that
 
 from __future__ import annotations
 
-from orch_compose.attributes.from_settings import PORT_CHECK, VOLUME_X_ORCH, X_ORCH
+from orch_compose.attributes.from_settings import PORT_CHECK, ROUTE, VOLUME_X_ORCH, X_ORCH
 from orch_compose.attributes.service import HEALTHCHECK
 from orch_compose.attributes.top import TOP
 from orch_compose.schema import Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_compose.syntax.report import Report
+from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_support.text import did_you_mean
 
 _SHAPE_NAMES = {
@@ -59,6 +60,8 @@ def _advice(key: str, table: Table) -> str:
         return "move it to the service's x-orch"
     if key in VOLUME_X_ORCH:
         return "move it to the x-orch of a volume in the top-level `volumes:`"
+    if table is X_ORCH and key in ROUTE_OPTIONS:
+        return f"move it into a route: routes: [{{host: shop.example.com, {key}: ...}}]"
     if table is HEALTHCHECK and key in PORT_CHECK:
         return "move it to x-orch.healthcheck"
     if table is PORT_CHECK and key in HEALTHCHECK:
@@ -66,7 +69,7 @@ def _advice(key: str, table: Table) -> str:
     known = [name for name in table if name != "x-"]
     if hint := did_you_mean(key, known):
         return hint
-    is_too_long_to_list = len(known) > 12 and table is not X_ORCH
+    is_too_long_to_list = len(known) > 12 and table not in (X_ORCH, ROUTE)
     return "remove it" if is_too_long_to_list else f"known keys: {', '.join(known)}"
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from orch_compose.export import export_stack, seccomp_file
 from orch_compose.loader import LoadedStack, LoadOptions, SourceFile, build_stack, load_model
+from orch_compose.project import KEPT_DATA
 from orch_compose.sources import DOTENV
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.report import Cause, ComposeError, Problem, Report
@@ -23,8 +24,6 @@ _NO_FILES: Final = "the page cannot read other files"
 _USE_THE_COMMAND: Final = "or deploy the file with orch deploy"
 #: Stands for stored content, as a path. No real path has this character.
 _KEPT: Final = "\0kept"
-#: The data at that path. No text encodes to it.
-_KEPT_DATA: Final = b"\xffkept"
 
 
 def editable_text(stored: StackSpec, source: str) -> str:
@@ -73,7 +72,7 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
 
     def read_file(path: str, _limit: int) -> bytes:
         if path == _KEPT:
-            return _KEPT_DATA
+            return KEPT_DATA
         if files.get(path):
             return files[path].encode()
         raise PermissionError(errno.EACCES, _NO_FILES)
@@ -106,7 +105,7 @@ def _list_kept(spec: StackSpec) -> None:
     """Replaces each placeholder from `_keep_contents` with a request to keep the stored content."""
     for items, kept in ((spec.secrets, spec.kept_secrets), (spec.configs, spec.kept_configs)):
         for item in items:
-            if item.data == _KEPT_DATA:
+            if item.data == KEPT_DATA:
                 item.ClearField("data")
                 kept.append(item.annotations.name)
 

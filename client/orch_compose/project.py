@@ -34,6 +34,8 @@ from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
 
 DEFAULT_NETWORK: Final = "default"
+#: Stands for the content of a secret or config that only the cluster has. No text encodes to it.
+KEPT_DATA: Final = b"\xffkept"
 
 _OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
 

@@ -18,7 +18,8 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 from orch_model.access.task_access import API_ROLES, PREFIX_LABEL, ROLE_LABEL
-from orch_model.ingress.one_line import set_routes
+from orch_model.ingress.one_line import hosts_with_another_guard, set_routes
+from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.services.port_checks import set_port_check
 from orch_model.x_orch_syntax import (
     COUNT,
@@ -288,10 +289,17 @@ SETTINGS: Final = {row.name: row for row in _ROWS}
 
 
 def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
-    """Yields a warning for each label that is meant to stand in for a setting, but is misplaced or misspelt."""
+    """Yields a warning for each label that should stand in for a setting, but is misplaced, misspelt or stale."""
     on_service = set(spec.annotations.labels)
     on_container = set(spec.task.container.labels) - {ROLE_LABEL, PREFIX_LABEL}  # these two also work there
+    routes_label = SETTINGS["routes"].label
+    for host in hosts_with_another_guard(spec.endpoint.routes, spec.annotations.labels.get(routes_label, "")):
+        yield f"{host} has another guard than the label {routes_label} says: set the route again, or correct the label"
     for label in sorted(on_service | on_container):
+        option = re.fullmatch(r"orch\.(?:routes?\.)?(\w+)", label)
+        if option and option[1] in ROUTE_OPTIONS:
+            yield f"{label} has no effect: write the service label {routes_label}=HOST,{option[1]}=VALUE"
+            continue
         for meant in _similar_settings(label):
             if label not in on_service:
                 yield f"{label} has no effect on a container: make {meant.label} a service label (deploy.labels)"

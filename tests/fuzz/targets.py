@@ -34,6 +34,7 @@ from orch_images.tar.reader import TarStream
 from orch_manager.admission import validation
 from orch_model.builds import expand, file_patterns, git_checkout, session
 from orch_model.images import platforms
+from orch_model.ingress import one_line, options, passwords
 from orch_model.services import constraints
 from orch_model.templates import go_template
 from orch_model.templates.syntax import TemplateError
@@ -73,6 +74,12 @@ def stack(source: str) -> StackSpec:
     spec = loader.load_stack([SourceFile("s.yml", source)], loader.LoadOptions("/nonexistent", {}, "s"), no_file).spec
     list(validation.stack(spec))
     return spec
+
+
+def routes(source: str) -> None:
+    for route in one_line.parse_routes(source):
+        words = options.guard_words(route)
+        assert one_line.parse_routes(",".join(["a.test", *words]))[0].guard == route.guard
 
 
 def dockerfile(source: str) -> None:
@@ -297,6 +304,13 @@ TARGETS = {
     "constraint": Target(
         text(constraints.parse), constraints.ConstraintSyntaxError, [b"node.labels.a != b", b"node.role==worker"]
     ),
+    "routes": Target(
+        text(routes),
+        ValueError,
+        [b"a.test,allow=10.0.0.0/8,allow=::1,login=b.test/v?a=%2C,public=/x,hsts=1d b.test/x,protocol=h2c"],
+        runs=300,
+    ),
+    "passwords": Target(passwords.parse_passwords, ValueError, [b"\xef\xbb\xbf# staff\r\nann:a:b\n\nbob:$2y\n"]),
     "address": Target(text(addresses.parse_address), InvalidArgument, [b"h.example:2377", b"[2001:db8::1]:1"]),
     "join-token": Target(
         text(tokens.parse_token), InvalidArgument, [tokens.JoinToken("a" * 64, "b" * 25).to_text().encode()]

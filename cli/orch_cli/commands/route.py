@@ -27,6 +27,9 @@ class _CountedRoute(NamedTuple):
     def tasks(self) -> str:
         return "" if self.route.route.redirect else replicas_text(self.route.service, self.counts)
 
+    def options(self) -> str:
+        return ",".join(f"{key}={value}" for key, values in self.route.options.items() for value in values)
+
     def error(self) -> str:
         failure = self.route.failure
         errors = (describe_failure(failure) if failure else "", self.route.certificate.error)
@@ -37,7 +40,7 @@ _ROUTES: Final = Listing[_CountedRoute](
     columns=(
         Column("Route", "ROUTE", lambda each: each.route.name),
         Column("Service", "SERVICE", lambda each: each.route.service.spec.annotations.name),
-        Column("Target", "TARGET", lambda each: each.route.target),
+        Column("Target", "TARGET", lambda each: each.route.summary),
         Column("Tasks", "TASKS", _CountedRoute.tasks),
         Column("Issuer", "ISSUER", lambda each: each.route.issuer),
         Column("Expires", "EXPIRES", lambda each: _expiry(each.route.certificate.not_after_unix_ms)),
@@ -45,6 +48,7 @@ _ROUTES: Final = Listing[_CountedRoute](
     ),
     quiet="Route",
     extra=(
+        Column("Options", "OPTIONS", _CountedRoute.options),
         Column("URL", "URL", lambda each: each.route.url),
         Column("ExpiresAt", "EXPIRES AT", lambda each: format_time(each.route.certificate.not_after_unix_ms)),
         Column(

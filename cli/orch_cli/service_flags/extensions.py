@@ -10,12 +10,14 @@ from orch_cli.service_flags.table import FlagType, ServiceFlag
 from orch_cli.service_flags.values import gpus
 from orch_model.devices import is_gpu
 from orch_model.ingress.one_line import parse_routes
+from orch_model.ingress.options import ROUTE_OPTIONS, guard_words
 from orch_model.ingress.syntax import route_name
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
 _ROUTES: Final = FlagType(SETTINGS["routes"].syntax.metavar, collection=list, removal_metavar="HOST[/PATH]")
+_ROUTE_KEYS: Final = ", ".join(f"{name}={option.syntax.metavar}" for name, option in ROUTE_OPTIONS.items())
 
 
 def _flag_of(setting: Setting) -> ServiceFlag:
@@ -25,7 +27,7 @@ def _flag_of(setting: Setting) -> ServiceFlag:
 
 #: The path of each is its key in a stack file, without ``x-orch``.
 EXTENSION_FLAGS: Final = (
-    ServiceFlag("--route", "routes", _ROUTES, "a host to serve over HTTPS"),
+    ServiceFlag("--route", "routes", _ROUTES, f"a host to serve over HTTPS; its keys are {_ROUTE_KEYS}"),
     *(_flag_of(setting) for setting in SETTINGS.values() if isinstance(setting.syntax, Syntax)),
     ServiceFlag("--health-http", "healthcheck", FlagType("[PORT]/PATH", "http={}".format), "HTTP health check, or off"),
     ServiceFlag("--health-tcp", "healthcheck", FlagType("PORT", "tcp={}".format), "TCP health check, or off"),
@@ -77,6 +79,11 @@ def _edit_routes(spec: ServiceSpec, text: str, *, is_removal: bool) -> Iterator[
             for index in reversed(found):
                 del routes[index]
         elif found:
+            if routes[found[0]].HasField("guard") and not route.HasField("guard"):
+                guard = ",".join(guard_words(routes[found[0]]))
+                raise ValueError(
+                    f"it would open {route.host}: add {guard} to keep its guard, or --route-rm {route.host} to drop it"
+                )
             routes[found[0]].CopyFrom(route)
         else:
             routes.append(route)

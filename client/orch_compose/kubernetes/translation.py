@@ -83,6 +83,8 @@ class Translation:
         self.stack_name: str = take(stack, "name")
         self.namespace = dns_label(self.stack_name)
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace}}
+        routes = (route for service in stack.services for route in service.endpoint.routes)
+        self.guarded_hosts = {route.host for route in routes if route.HasField("guard")}
         #: By kind and name.
         self.objects: dict[tuple[str, str], Table] = {("Namespace", self.namespace): namespace}
         #: What could not be expressed, and what the user has to do first.

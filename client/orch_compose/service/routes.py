@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from orch_compose.project import Project
+from orch_compose.project import KEPT_DATA, Project
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
 from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
@@ -12,6 +12,7 @@ from orch_model.ingress.parsing import parse_address, tcp_ports, tcp_targets
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.rules import invalid_route_reason, unknown_port
 from orch_model.ingress.syntax import route_name
+from orch_model.x_orch_settings import SETTINGS
 from orch_proto.types_pb2 import PortConfig, Route
 from orch_support.text import did_you_mean
 
@@ -58,8 +59,8 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
             option.store(route, _secret_name(view, name, project))
         else:
             option.store(route, option.syntax.read(view, name))
-    if problem := _passwords_problem(route, project):
-        view.error("passwords", f"the secret {view.text('passwords')} is not valid", problem)
+    if route.guard.passwords:
+        _check_passwords(view, project)
     return route if len(view.report.problems) == errors else None
 
 
@@ -78,19 +79,24 @@ def _secret_name(view: MappingView, option: str, project: Project) -> str | None
     return None
 
 
-def _passwords_problem(route: Route, project: Project) -> str:
+def _check_passwords(view: MappingView, project: Project) -> None:
     """Checks a secret whose content is at hand. The managers check the others."""
-    for key, data in project.secret_data.items():
-        if data and project.secrets[key].name == route.guard.passwords:
-            try:
-                parse_passwords(data)
-            except ValueError as error:
-                return str(error)
-    return ""
+    key = view.text("passwords") or ""
+    data = project.secret_data.get(key, KEPT_DATA)
+    if data == KEPT_DATA:
+        return
+    try:
+        parse_passwords(data)
+    except ValueError as error:
+        view.error("passwords", f"the secret {key} is not valid", str(error))
 
 
-def use_exposed_port(service: MappingView, routes: Sequence[Route]) -> None:
-    """Gives the routes from a label the only port in ``expose``, which the managers do not see."""
+def complete_label_routes(service: MappingView, routes: Sequence[Route]) -> None:
+    """Checks the routes from a label, and gives them the only port in ``expose``, which the managers do not see."""
+    if service.view("x-orch").has("routes"):
+        return
+    for problem in filter(None, map(invalid_route_reason, routes)):
+        service.view("deploy").pair_error("labels", SETTINGS["routes"].label, problem)
     exposed = tcp_ports(service.strings("expose"))
     if len(exposed) != 1:
         return

@@ -15,7 +15,7 @@ from orch_compose.service.networks import read_attachments
 from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
 from orch_compose.service.resources import read_resources
-from orch_compose.service.routes import read_routes, use_exposed_port
+from orch_compose.service.routes import complete_label_routes, read_routes
 from orch_compose.service.settings import read_settings
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
@@ -82,7 +82,7 @@ def read_service(
     )
     spec.endpoint.routes.extend(read_routes(view, spec.endpoint.ports, project))
     read_settings(view, spec)
-    use_exposed_port(view, spec.endpoint.routes)
+    complete_label_routes(view, spec.endpoint.routes)
     spec.task.container.namespaces.user = read_user_namespace(view, spec.task.container)
     read_port_check(view, spec)
     if len(view.report.problems) == earlier_problems:

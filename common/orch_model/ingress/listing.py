@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from orch_model.ingress.entrances import held_routes, served_routes
+from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.syntax import route_name
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, FailingRoute, Service
-from orch_proto.types_pb2 import Route
+from orch_proto.types_pb2 import Guard, Route
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,29 @@ class ServiceRoute:
     def target(self) -> str:
         """Where requests go: ``port 8080``, or ``redirect to shop.example.com``."""
         return f"redirect to {self.route.redirect}" if self.route.redirect else f"port {self.route.port}"
+
+    @property
+    def guard(self) -> Guard | None:
+        """The guard in force on the route's host. Another route or service may have declared it."""
+        held = self.service.guards.get(self.route.host)
+        return None if held is None else held.guard
+
+    @property
+    def options(self) -> dict[str, list[str]]:
+        """The values of the options that are set, by key, with the guard in force and without `name` and `target`."""
+        route = copy.deepcopy(self.route)
+        for field in ("path", "port", "redirect", "guard"):
+            route.ClearField(field)
+        route.MergeFrom(Route(guard=self.guard))
+        return {name: option.texts(route) for name, option in ROUTE_OPTIONS.items() if option.texts(route)}
+
+    @property
+    def summary(self) -> str:
+        """The target and the keys of the options, such as ``port 8080 (passwords, sticky)``."""
+        words = [
+            values[0] if key == "protocol" else key for key, values in self.options.items() if key != "certificate"
+        ]
+        return f"{self.target} ({', '.join(words)})" if words else self.target
 
     @property
     def failure(self) -> FailingRoute | None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import MutableSequence
+from collections.abc import Iterable, MutableSequence
 from typing import Final
 
-from orch_model.ingress.options import ROUTE_OPTIONS, ListOf, RouteOption
+from orch_model.ingress.options import ROUTE_OPTIONS, ListOf, RouteOption, guard_words
 from orch_model.ingress.parsing import parse_address
 from orch_model.x_orch_syntax import keyed_values, split_words
 from orch_proto.types_pb2 import Route
@@ -41,6 +41,16 @@ def parse_routes(text: str) -> list[Route]:
         else:
             raise ValueError("a route starts with its host")
     return routes
+
+
+def hosts_with_another_guard(routes: Iterable[Route], text: str) -> list[str]:
+    """Returns the hosts to which a text gives another guard than `routes` do. An invalid text gives none."""
+    try:
+        written = {route.host: guard_words(route) for route in parse_routes(text) if not route.path}
+    except ValueError:
+        return []
+    actual = {route.host: guard_words(route) for route in routes if not route.path}
+    return sorted(host for host in actual.keys() & written.keys() if actual[host] != written[host])
 
 
 def _check_bare_words(text: str) -> None:

@@ -154,3 +154,8 @@ _ROWS: Final = (
 )
 #: The rows by name. A route also has its ``host``.
 ROUTE_OPTIONS: Final = {row.name: row for row in _ROWS}
+
+
+def guard_words(route: Route) -> list[str]:
+    """Returns the guard of a route as ``KEY=VALUE`` words."""
+    return [f"{row.name}={text}" for row in _ROWS if row.is_of_guard for text in row.texts(route)]

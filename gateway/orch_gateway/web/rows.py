@@ -300,7 +300,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
                 "name": each.name,
                 "host": each.route.host,
                 "isFailing": each.failure is not None,
-                "target": each.target,
+                "target": each.summary,
                 "redirects": bool(each.route.redirect),
                 "issuer": each.issuer,
                 "expires": each.certificate.not_after_unix_ms,

@@ -169,6 +169,25 @@ def test_route_flags() -> None:
         built("--route a.test,port=http web")
 
 
+def test_replacing_a_route_does_not_drop_its_guard_by_accident() -> None:
+    """Both pieces of advice work."""
+    stored = built("--route a.test,passwords=users web")
+    with pytest.raises(UsageError, match="add passwords=users to keep its guard"):
+        built("web --route-add a.test,port=81", stored)
+    assert built("web --route-add a.test,port=81,passwords=users", stored).endpoint.routes[0].port == 81
+    (opened,) = built("web --route-add a.test --route-rm a.test", stored).endpoint.routes
+    assert not opened.HasField("guard")
+
+
+def test_an_unchanged_label_does_not_replace_a_newer_guard() -> None:
+    """A rollback restores the label but keeps the guard, and a new port makes orch read the label again."""
+    stored = built("--label orch.routes=a.test web")
+    stored.endpoint.routes[0].guard.passwords = "users"
+    spec, warnings = build_spec(parse("service", "update", ["web", "--publish-add", "81:80"], "")[1], stored)
+    assert spec.endpoint.routes[0].guard.passwords == "users"
+    assert "another guard than the label" in warnings[0]
+
+
 def test_a_label_that_is_spelt_like_the_flag_gives_a_warning() -> None:
     """Docker's clients get the same one."""
     (warning,) = build_spec(parse("service", "create", ["--label", "orch.route=a.test", "web"], "")[1], None)[1]

@@ -58,6 +58,7 @@ _PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")
 #: The longest value in characters, and how many of them come before the first difference.
 _LONGEST_VALUE: Final = 100
 _CONTEXT: Final = 30
+_LONGEST_ROUTE: Final = 250
 
 
 class _Difference(NamedTuple):
@@ -89,7 +90,9 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
     changes = []
     replacing = _replacing_parts(old, new)
     for difference in _differences("", "", old, new, names):
-        before, after = _shortened(difference.before, difference.after)
+        # A route has many options, and its guard must not fall off the end.
+        longest = _LONGEST_ROUTE if difference.key.startswith("x-orch.routes") else _LONGEST_VALUE
+        before, after = _shortened(difference.before, difference.after, longest)
         restarts = f"{difference.path}.".startswith(replacing)
         changes.append(FieldChange(path=difference.key, old_value=before, new_value=after, restarts_tasks=restarts))
     # The pod's version has no key, so nothing else would explain why these tasks are replaced.
@@ -106,13 +109,13 @@ def route_changes(old: ServiceSpec | None, new: ServiceSpec | None) -> list[Fiel
     return field_changes(before, after)
 
 
-def _shortened(before: str, after: str) -> list[str]:
+def _shortened(before: str, after: str, longest: int) -> list[str]:
     """Cuts long values down to the part where they begin to differ."""
     values = [before, after]
-    if max(len(before), len(after)) > _LONGEST_VALUE:
+    if max(len(before), len(after)) > longest:
         start = _common_length(before, after) - _CONTEXT
         values = [f"…{text[start:]}" if start > 0 else text for text in values]
-    return [text if len(text) <= _LONGEST_VALUE else f"{text[:_LONGEST_VALUE]}…" for text in values]
+    return [text if len(text) <= longest else f"{text[:longest]}…" for text in values]
 
 
 def _common_length(before: str, after: str) -> int:

@@ -1,0 +1,152 @@
+"""The options of routes mean the same everywhere, and no mistake in them leaves a host open."""
+
+from __future__ import annotations
+
+import pytest
+
+from orch_compose.export import export_stack
+from orch_compose.isolated import load_isolated
+from orch_compose.syntax.report import ComposeError
+from orch_manager.api.stacks.changes import route_changes
+from orch_model.ingress.guard_syntax import parse_login, parse_range
+from orch_model.ingress.listing import service_routes
+from orch_model.ingress.one_line import parse_routes
+from orch_model.ingress.options import ROUTE_OPTIONS
+from orch_model.ingress.passwords import parse_passwords
+from orch_model.ingress.rules import invalid_route_reason
+from orch_proto.objects_pb2 import Service
+from orch_proto.types_pb2 import Guard, Route
+from unit.compose.loading import load, service, service_problems
+
+OPTIONS = "port: 80, allow: [10.0.0.0/8, fd00::/8], passwords: users, login: b.test/v?a=b, public: [/x, /y], "
+OPTIONS += "sticky: true, protocol: h2c, hsts: 30d"
+STACK = """secrets: {users: {file: users, name: users}}
+services: {web: {image: web, x-orch: {routes: [{host: a.test, OPTIONS}]}}}
+""".replace("OPTIONS", OPTIONS.replace("b.test/v?a=b", "'b.test/v?a=b'"))
+LINE = "a.test,port=80,allow=10.0.0.0/8,allow=fd00::/8,passwords=users,login=b.test/v?a=b,public=/x,public=/y,"
+LINE += "sticky=true,protocol=h2c,hsts=30d"
+FILES = {"users": "ann:sesame"}
+
+
+def test_every_field_of_a_route_has_a_row() -> None:
+    """The managers fill in the IDs."""
+    fields = {*Route.DESCRIPTOR.fields_by_name, *(f"guard.{name}" for name in Guard.DESCRIPTOR.fields_by_name)}
+    rows = {option.field for option in ROUTE_OPTIONS.values()}
+    assert fields - rows == {"host", "guard", "certificate_id", "guard.passwords_id"}
+
+
+def test_file_line_plan_and_export_agree() -> None:
+    """The page can load the export without the secret's content."""
+    stack = load(STACK, files=FILES).spec
+    assert list(stack.services[0].endpoint.routes) == parse_routes(LINE)
+    assert [change.new_value for change in route_changes(None, stack.services[0])] == ["{" + OPTIONS + "}"]
+    stack.secrets[0].ClearField("data")
+    assert load(export_stack(stack), files=FILES).spec.services == stack.services
+    assert load_isolated(export_stack(stack), stack).spec.services == stack.services
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("true", 31536000), ("false", None), ("0", 0), ("5m", 300)])
+def test_hsts_is_a_switch_or_a_duration(text: str, seconds: int | None) -> None:
+    """Zero is a header too."""
+    stack = load("services: {web: {image: web, x-orch: {routes: [{host: a.test, hsts: " + text + "}]}}}").spec
+    expected = [Route(host="a.test", hsts_s=seconds)]
+    assert list(stack.services[0].endpoint.routes) == parse_routes(f"a.test,hsts={text}") == expected
+    assert load(export_stack(stack)).spec == stack
+
+
+def test_values_get_the_normal_form_that_managers_demand() -> None:
+    """A client that skips the parser gets nothing past them."""
+    ranges = {"10.0.0.1": "10.0.0.1/32", "FD00:0::1": "fd00::1/128", "::ffff:10.0.0.0/104": "10.0.0.0/8"}
+    for text, normal in ranges.items():
+        assert parse_range(text) == normal
+        assert f"write {normal}" in invalid_route_reason(Route(host="a.test", guard=Guard(allow=[text])))
+    assert parse_login("https://B.test/v/") == "b.test/v/"
+    assert parse_login("b.test?a=b") == "b.test/?a=b"
+    for guard in (Guard(), Guard(login="b.test/v\n"), Guard(passwords="users", public=[""])):
+        assert invalid_route_reason(Route(host="a.test", guard=guard))
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("allow: []", "is empty"),
+        ("allow: null", "is empty"),
+        ("passwords: '${UNSET}'", "is empty"),
+        ("login: ''", "is empty"),
+        ("allow: ['${UNSET}']", "expected one address"),
+        ("allow: 10.0.0.1/8", "10.0.0.0/8 for the whole range"),
+        ("allow: 'fe80::1%a;b'", "expected one address"),
+        ("password: users", '"passwords"'),
+        ("passwords: users", "not defined"),
+        ("login: 'auth:4180/v'", "without a port"),
+        ("login: 'b.test/v?a;b'", "a query has"),
+        ("public: /x", "no guard"),
+        ("login: b.test, public: /", "the whole host"),
+        ("login: b.test, path: /x", "cannot have a guard"),
+        ("redirect: b.test, sticky: true", "do not apply"),
+        ("protocol: grpc", "http, h2c"),
+        ("hsts: 300", "such as 30d"),
+        ("hsts: 99999d", "at most"),
+    ],
+)
+def test_a_bad_value_is_refused_with_its_line(text: str, message: str) -> None:
+    """Each has one message."""
+    (problem,) = service_problems(f"x-orch: {{routes: [{{host: a.test, {text}}}]}}")
+    assert problem.startswith("a.yml:4")
+    assert message in problem
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("a.test,allow=", "is empty"),
+        ("a.test,passwords= b.test", "is empty"),
+        ("a.test,password", "did you mean"),
+        ("a.test,sticky", "sticky=true"),
+        ("a.test,allow=10.0.0.1,10.0.0.2", "repeat the key"),
+        ("a.test,public=x,y,passwords=users", "repeat the key"),
+        ("a.test,b.test,passwords=users", "space between routes"),
+        ("a.test,login=b.test,login=c.test", "twice"),
+        ("a.test/x,passwords=users", "cannot have a guard"),
+    ],
+)
+def test_a_bad_label_is_refused_with_its_line(text: str, message: str) -> None:
+    """Flags have the same parser."""
+    (problem,) = service_problems(f"deploy: {{labels: {{orch.routes: '{text}'}}}}")
+    assert problem.startswith("a.yml:4")
+    assert message in problem
+
+
+@pytest.mark.parametrize("label", ["orch.routes: 'a.test,allow=::1'", "orch.allow: x", "orch.routes.login: x"])
+def test_a_guard_in_a_label_that_does_not_count_gives_a_warning(label: str) -> None:
+    """The key in ``x-orch`` wins, and options have no labels of their own."""
+    text = "services: {web: {image: web, x-orch: {routes: a.test}, deploy: {labels: {" + label + "}}}}"
+    (warning,) = load(text).warnings
+    assert "label orch.routes" in str(warning)
+
+
+def test_passwords_are_read_as_editors_write_them() -> None:
+    """Only the first colon ends the name."""
+    assert parse_passwords("\ufeffann:a:b c\r\n\r\n# left\nbö:$1$#".encode()) == [b"ann:a:b c", "bö:$1$#".encode()]
+    for data in (b"\n", "a:b".encode("utf-16"), b"".join(b"a:%d\n" % number for number in range(257))):
+        with pytest.raises(ValueError, match=r"no passwords|not UTF-8|more than"):
+            parse_passwords(data)
+
+
+@pytest.mark.parametrize(
+    "line", ["sesame", "sesame:", "a: sesame", "a:$2y$05$" + "sesame" * 9, "a:" + "sesame" * 99], ids=len
+)
+def test_a_bad_password_is_named_by_its_line_only(line: str) -> None:
+    """Messages end up in the logs of pipelines."""
+    with pytest.raises(ComposeError, match="line 2") as caught:
+        load(STACK, files={"users": f"a:b\n{line}"})
+    assert "sesame" not in str(caught.value)
+
+
+def test_a_listing_has_the_guard_in_force() -> None:
+    """Another service has declared it."""
+    stored = Service(spec=service("x-orch: {routes: [{host: a.test/x, port: 80, protocol: h2c}]}"))
+    stored.guards["a.test"].guard.passwords = "users"
+    (listed,) = service_routes([stored])
+    assert listed.options == {"passwords": ["users"], "protocol": ["h2c"]}
+    assert listed.summary == "port 80 (passwords, h2c)"
