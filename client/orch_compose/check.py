@@ -67,10 +67,9 @@ def _advice(key: str, table: Table) -> str:
     if table is PORT_CHECK and key in HEALTHCHECK:
         return "move it to the service's healthcheck, outside x-orch"
     known = [name for name in table if name != "x-"]
-    if hint := did_you_mean(key, known):
-        return hint
     is_too_long_to_list = len(known) > 12 and table not in (X_ORCH, ROUTE)
-    return "remove it" if is_too_long_to_list else f"known keys: {', '.join(known)}"
+    otherwise = "remove it" if is_too_long_to_list else f"known keys: {', '.join(known)}"
+    return did_you_mean(key, known) or otherwise
 
 
 def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
