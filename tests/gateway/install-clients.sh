@@ -27,6 +27,12 @@ if [ ! -x "$prefix/bin/restic" ] && command -v micromamba >/dev/null; then
   micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge restic=0
 fi
 
+# A login service for the tests of guards.
+prefix=/var/cache/orch-tests/oauth2-proxy
+if [ ! -x "$prefix/bin/oauth2-proxy" ] && command -v micromamba >/dev/null; then
+  micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge oauth2-proxy=7
+fi
+
 # An S3 server for the tests of backups.
 prefix=/var/cache/orch-tests/rclone
 if [ ! -x "$prefix/bin/rclone" ] && command -v micromamba >/dev/null; then

@@ -34,13 +34,13 @@ def find_chromium() -> str | None:
 
 
 @contextmanager
-def running_browser() -> Iterator[Browser]:
+def running_browser(*more_options: str) -> Iterator[Browser]:
     """Runs Chromium. Playwright occupies this thread's event loop meanwhile, so `asyncio.run` does not work."""
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         options = ["--disable-gpu", "--disable-quic", "--no-proxy-server", "--font-render-hinting=none"]
         env = {**os.environ, "FONTCONFIG_FILE": str(Path(__file__).with_name("fonts.conf"))}
-        browser = playwright.chromium.launch(executable_path=find_chromium(), args=options, env=env)
+        browser = playwright.chromium.launch(executable_path=find_chromium(), args=[*options, *more_options], env=env)
         try:
             yield browser
         finally:

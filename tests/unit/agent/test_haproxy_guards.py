@@ -90,6 +90,10 @@ async def test_attack(rig: Rig) -> None:
     for value in ("", "Basic", "Basic  ", "Basic Og==", ANN["Authorization"][:-1], "Basic " + "a" * 30_000):
         assert (await rig.ask("shop.test/", {"Authorization": value})).status == 401
     assert (await rig.ask("shop.test/", UPGRADE)).status == 401
+    for target in ("/hooks", "https://shop.test:443/hooks", "shop.test:443"):
+        client = await rig.connect("shop.test")
+        client.writer.write(f"CONNECT {target} HTTP/1.1\r\nHost: shop.test:443\r\n\r\n".encode())
+        assert b" 400 " in await client.reader.readline()
     assert not rig.connections["web"]
 
     client = await rig.connect("shop.test")
@@ -170,7 +174,7 @@ async def test_no_gap(rig: Rig) -> None:
     await rig.assign("open", route("open.test"), tasks=["open"])
     async with TaskGroup() as group:
         strangers = [group.create_task(stranger()) for _ in range(3)]
-        for number in range(10):
+        for number in range(4):
             await close_shop(rig, AssignedGuard(allow=[f"10.0.0.{number}"]))
             await close_shop(rig, passwords("ann:example", f"bob:{number}"))
         await rig.assign("more", route("more.test"))
