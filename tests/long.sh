@@ -47,7 +47,7 @@ run_part() {
     etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${engine_dependent[@]}" ;;
     versions)
       with_newer etcd tests/unit/{consensus,etcd} tests/cluster/test_playground_etcd.py
-      with_newer haproxy "${routes[@]}" tests/unit/agent/test_{haproxy,haproxy_process,route_traffic}.py ;;
+      with_newer haproxy "${routes[@]}" tests/unit/agent/test_{haproxy*,route_traffic}.py ;;
     faults)
       alone faults tests/faults --tier long
       ORCH_TEST_DATASTORE=etcd alone "faults on etcd" tests/faults --tier promise ;;

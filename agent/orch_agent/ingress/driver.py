@@ -299,15 +299,23 @@ class Driver:
             entries = guards.entries(name, service.guards[host])
             if not entries:
                 log.warning("ingress.guard_invalid", host=host, then="denying all requests")
-            for key, value in entries.items():
-                await self._set_entry(GUARDS_MAP, key, value)
+            if GUARDS_MAP not in self._unknown_maps:
+                await self.api.add_entries(GUARDS_MAP, entries)
+            self._maps[GUARDS_MAP] |= entries
+            self._changed_files.add(GUARDS_MAP)
         return entry
 
     async def remove_unused_guards(self) -> None:
         """Removes the guards that no route has named for a while."""
         route_entries = self._maps[config.ROUTES_MAP].values()
-        for key in self._unused_guards.expired(self._maps[GUARDS_MAP], route_entries, time.monotonic()):
-            await self._set_entry(GUARDS_MAP, key, None)
+        expired = self._unused_guards.expired(self._maps[GUARDS_MAP], route_entries, time.monotonic())
+        if not expired:
+            return
+        for key in expired:
+            del self._maps[GUARDS_MAP][key]
+        if GUARDS_MAP not in self._unknown_maps:
+            await self.api.replace_map(GUARDS_MAP, self._maps[GUARDS_MAP])
+        self._changed_files.add(GUARDS_MAP)
 
     # ---- routes and servers ------------------------------------------------------------------------
 

@@ -96,12 +96,11 @@ class UnusedGuards:
         self._since_s: dict[str, float] = {}
 
     def expired(self, keys: Iterable[str], route_entries: Iterable[str], now_s: float) -> list[str]:
-        """Returns the keys to remove, with the main ones first."""
+        """Returns the keys to remove."""
         if not self.may_exist:
             return []
         used = set(map(named_in, route_entries))
         names = {key: key.partition("/")[0] for key in keys}
         self._since_s = {name: self._since_s.get(name, now_s) for name in set(names.values()) - used}
         self.may_exist = bool(self._since_s)
-        expired = [key for key, name in names.items() if now_s - self._since_s.get(name, now_s) >= _KEEP_S]
-        return sorted(expired, key=lambda key: key != main_key(names[key]))
+        return [key for key, name in names.items() if now_s - self._since_s.get(name, now_s) >= _KEEP_S]

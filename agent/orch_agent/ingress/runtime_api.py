@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -15,6 +15,8 @@ from orch_agent.errors import CommandRefused, HaproxyError
 
 _PROMPT: Final = b"\n> "
 _TIMEOUT_S: Final = 10.0
+#: A command must fit in HAProxy's buffer.
+_BATCH_BYTES: Final = 16_000
 _MAX_ANSWER_BYTES: Final = 64 << 20
 
 
@@ -90,6 +92,23 @@ class RuntimeApi:
         if rows and rows[0][:2] == ["Unknown", "map"]:
             return None
         return {key: value for _, key, value in rows}
+
+    async def add_entries(self, name: str, entries: Mapping[str, str]) -> None:
+        """Adds new entries to a map, in order, with few commands."""
+        text = ""
+        for key, value in entries.items():
+            if len(text) > _BATCH_BYTES:
+                await self.do(f"add map {name} <<\n{text}")
+                text = ""
+            text += f"{key} {value}\n"
+        if text:
+            await self.do(f"add map {name} <<\n{text}")
+
+    async def replace_map(self, name: str, entries: Mapping[str, str]) -> None:
+        """Replaces all entries at once. To delete a single one, HAProxy 2.6 searches the whole map."""
+        version = int((await self.ask(f"prepare map {name}")).rpartition(" ")[2])
+        await self.add_entries(f"@{version} {name}", entries)
+        await self.do(f"commit map @{version} {name}")
 
     async def info(self) -> dict[str, str]:
         """Returns the fields of ``show info``."""

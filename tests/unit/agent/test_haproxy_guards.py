@@ -127,6 +127,24 @@ async def test_an_invalid_guard_denies(rig: Rig) -> None:
 
 @pytest.mark.promise
 @with_rig()
+async def test_a_change_denies_no_user(rig: Rig) -> None:
+    """Neither the switch between large guards nor the removal of the previous one is noticed."""
+
+    async def change() -> None:
+        await close_shop(rig, passwords("ann:example", *map(str, range(1000)), allow=ranges))
+        await until(lambda: (rig.directory / GUARDS_MAP).read_text().count("/parts") == 1)
+
+    ranges = ["127.0.0.0/9", *(f"10.0.{number}.0/25" for number in range(255))]
+    await close_shop(rig, passwords("ann:example", allow=ranges))
+    client, changing = await rig.connect("shop.test"), asyncio.create_task(change())
+    while not changing.done():
+        assert (await client.ask("/", ANN)).status == 200
+    await changing
+    assert [(await client.ask("/", each)).status for each in (ANN, {})] == [200, 401]
+
+
+@pytest.mark.promise
+@with_rig()
 async def test_strangers_do_not_count(rig: Rig) -> None:
     """They appear only in the access log."""
     assert rig.assigned.ingress is not None
