@@ -30,7 +30,7 @@ local function owner_of(route) return route:match("@(%x+)") end
 local function guard_of(route) return route:match("@%x+@(%x+)") end
 local function is_localhost(host) return ("." .. host):find("%.localhost$") end
 
--- Returns the host, the path and the owner of a guard's login service.
+-- Returns the host, the path with its query, and the owner of a guard's login service.
 local function login_of(parts)
   local host, path, owner = parts:match("([^:/]*)([^:]*):([^:]*)$")
   return host, path == "" and "/" or path, owner
@@ -52,6 +52,7 @@ core.register_action("route_question", {"http-req"}, function(txn)
   if not parts then return end
   local host, path, owner = login_of(parts)
   if host ~= txn.sf:req_fhdr("host") or path ~= txn.sf:pathq() then return end
+  path = txn.sf:path() -- without the query
   local route = find_route(host, path)
   if not route or owner_of(route) ~= owner then return end
   local redirects = route:find("^[^:]*:[^:]*:[^:]")

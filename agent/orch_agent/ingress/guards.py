@@ -12,7 +12,8 @@ from collections.abc import Iterable
 from ipaddress import ip_network
 from typing import Final
 
-from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard
+from orch_model.ingress.guard_syntax import is_valid_login
+from orch_model.ingress.syntax import is_valid_path
 from orch_proto.dispatcher_pb2 import AssignedGuard, ServiceEndpoints
 
 _SALT: Final = re.compile(r"[A-Za-z0-9]{0,128}")
@@ -65,8 +66,7 @@ def entries(name: str, guard: AssignedGuard) -> dict[str, str]:
 
 
 def _is_valid(guard: AssignedGuard) -> bool:
-    host, slash, path = guard.login.removesuffix("/").partition("/")
-    if guard.login and (not is_valid_host(host) or is_wildcard(host)):
+    if guard.login and not is_valid_login(guard.login):
         return False
     if guard.password_digests and not guard.password_salt:
         return False
@@ -74,7 +74,8 @@ def _is_valid(guard: AssignedGuard) -> bool:
         bool(guard.allow or guard.password_salt or guard.login)
         and _SALT.fullmatch(guard.password_salt) is not None
         and all(len(digest) == _DIGEST_BYTES for digest in guard.password_digests)
-        and all(is_valid_path(each) and len(each) <= _MAX_PATH_LENGTH for each in (slash + path, *guard.public))
+        and all(map(is_valid_path, guard.public))
+        and all(len(each) <= _MAX_PATH_LENGTH for each in (guard.login, *guard.public))
         and "" not in guard.public
     )
 

@@ -61,6 +61,11 @@ def parse_login(text: str) -> str:
     return f"{host}/{target}" if target else host
 
 
+def is_valid_login(text: str) -> bool:
+    """Returns whether a text is a login address in normal form."""
+    return not any(_value_problems("login", [text], parse_login))
+
+
 def guard_problems(guard: Guard) -> Iterator[str]:
     """Yields what is wrong with a declared guard. Each text follows the name of its route."""
     if not (guard.allow or guard.passwords or guard.passwords_id or guard.login):

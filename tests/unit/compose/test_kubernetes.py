@@ -163,3 +163,13 @@ def test_a_failed_update_pauses_on_kubernetes_too(setting: str, count: int) -> N
     """So the default is not listed."""
     text = f"services: {{web: {{image: web, deploy: {{update_config: {{{setting}}}}}}}}}"
     assert len(translate(load(text)).notes) == count
+
+
+def test_a_guarded_host_gets_no_ingress() -> None:
+    """That includes the paths of other services."""
+    services = (
+        "a: {image: a, x-orch: {routes: [{host: a.test, allow: '::1'}]}}, b: {image: b, x-orch: {routes: a.test/x}}"
+    )
+    manifests = translate(load("services: {" + services + "}"))
+    assert "Ingress" not in [item["kind"] for item in manifests.objects]
+    assert sum("without its guard" in note for note in manifests.notes) == 2
