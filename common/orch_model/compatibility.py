@@ -21,13 +21,15 @@ SCHEMA_VERSION: Final = 2
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
 SCHEMA_RELEASE: Final = "0.2.0.dev0"
 #: The version that agents report when they connect. Increase it when their session or `_FEATURES` changes.
-AGENT_PROTOCOL_VERSION: Final = 3
+AGENT_PROTOCOL_VERSION: Final = 4
 #: The first protocol version whose nodes know teams.
 TEAMS_PROTOCOL_VERSION: Final = 3
 #: The first protocol version whose nodes save and restore backups.
 BACKUPS_PROTOCOL_VERSION: Final = 3
 #: The first protocol version whose nodes keep the logs of deleted tasks.
 KEPT_LOGS_PROTOCOL_VERSION: Final = 3
+#: The first protocol version whose nodes apply guards and the other options of routes.
+GUARDS_PROTOCOL_VERSION: Final = 4
 #: Tells a manager of 0.1.0, in `NodeDescription.policies`, that a node gives every task a user namespace.
 USERNS_POLICY: Final = "userns-default"
 _PHASES: Final = ("dev", "a", "b", "rc", "", "post")

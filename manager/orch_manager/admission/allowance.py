@@ -25,6 +25,7 @@ from orch_model.access.risks import fewest_rules, rule_for
 from orch_model.access.task_access import socket_access
 from orch_model.access.teams import ADMINISTRATORS, describe_owner, name_owner
 from orch_model.images.image_mounts import all_images
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
 from orch_model.services.modes import mention
@@ -146,8 +147,9 @@ class Allowance:
         for name in (partner_of(spec.task), *(item.service for item in spec.depends_on)):
             if name and name not in self._new_services and not self._has_name(Service, name):
                 yield Excess(f"service {name}")
+        for use in route_secrets(spec.endpoint.routes):
+            yield from self._content(Secret, use.id)
         for route in spec.endpoint.routes:
-            yield from self._content(Secret, route.certificate_id)
             if not allows_host(self._team, route.host):
                 yield Excess(f"the host {route.host}", "--domain", route.host)
         yield from self._ports(spec.endpoint.ports)

@@ -8,6 +8,7 @@ A request passes these steps in order (docs/internals/manager.md):
 4. `admit_services` checks the team's allowance and conflicts. It runs again in the transaction that stores the result.
 5. `ports.check_host_ports` and `route_nodes.check_proxy_ports` ask the nodes about new ports.
 6. `quotas.check_quotas` checks the new totals.
+7. `guards.admit_guards` finds and checks the guards that the request declares.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.canary import written_volume
 from orch_model.services.constraints import constraints_of, preference_problem, unmet_reason
 from orch_model.services.modes import is_dormant, is_standalone, is_stopped, mention, start_command
@@ -121,10 +123,9 @@ def completed_spec(
     for config in container.configs:
         config.config_id, name = find(Config, config.config_id, config.config_name)
         config.config_name = config.config_name or name
-    for route in spec.endpoint.routes:
-        if route.certificate or route.certificate_id:
-            route.certificate_id, name = find(Secret, route.certificate_id, route.certificate)
-            route.certificate = route.certificate or name
+    for use in route_secrets(spec.endpoint.routes):
+        secret_id, name = find(Secret, use.id, use.name)
+        use.refer_to(use.name or name, secret_id)
     inherit_drivers(reader, container, defined=defined_volumes)
     restore_passwords(container, (model_of(reader, spec, current) or Service()).spec.task.container)
     return spec

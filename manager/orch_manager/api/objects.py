@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from orch_manager.admission.allowance import Allowance
 from orch_manager.admission.backups import backup_labels, check_backups, drop_backup_labels, write_backup_labels
+from orch_manager.admission.guards import declare_guards
 from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.admission.network_drivers import check_data_path_port
 from orch_manager.admission.ports import check_host_ports, ports_to_try
@@ -164,21 +165,23 @@ class ObjectApi:
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
             item = self._admit_new(transaction, label, spec, object_id, what)
-            about_data = data_warnings(transaction, [item])
+            found = data_warnings(transaction, [item])
+            if isinstance(item, Service):
+                found += declare_guards(transaction, [item], [name_of(item)], what)
             transaction.create(item)
             self._membership.record(transaction, None, item, origin)
             if isinstance(item, Service):
                 self._write_backups(transaction, item, request.spec, what)
                 write_logins(transaction, item.stack_id or item.id, request.logins)
-            return item, about_data
+            return item, found
 
         with translate_errors(what):
-            written, about_data = await self._store.update(
+            written, found = await self._store.update(
                 rechecked(request, write), reason=f"create {label}", in_thread=True
             )
         self._audit_grants(written, None)
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
-        return self._stored_version(written), warnings + about_data
+        return self._stored_version(written), warnings + found
 
     def _admit_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
         kind: Any = _KINDS[label]
@@ -197,7 +200,7 @@ class ObjectApi:
             check_team_subnets(transaction, team, spec, what)
         if label == "service":
             check_name_is_free(transaction, spec, what)
-            check_not_removed(transaction, spec, ServiceSpec(), what)
+            check_not_removed(transaction, spec, Service(), what)
             admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(self._clock.unix_ms(), team))
             item = Service(id=object_id, team=team, spec=spec, spec_version=1, revision=1)
             join_pod(transaction, item)
@@ -532,14 +535,15 @@ class ObjectApi:
         what = f"cannot remove {label_of(kind)} {request.reference}"
         origin = RequestOrigin(current_author())
 
-        def write(transaction: Transaction) -> tuple[str, str]:
+        def write(transaction: Transaction) -> tuple[str, str, list[str]]:
             item = resolve(transaction, kind, request.reference)
+            found: list[str] = []
             if isinstance(item, Task) and request.container_only:
                 remove_container(transaction, item)
-                return item.id, name_of(item)
+                return item.id, name_of(item), found
             if isinstance(item, Node) and request.rejoin:
                 keep_for_rejoin(transaction, item, what)
-                return item.id, name_of(item)
+                return item.id, name_of(item), found
             if isinstance(item, Node) and not should_be_manager(item):  # a manager has left Raft by now
                 check_still_down(item, request, what)
             reason = removal_obstacle(transaction, item, force=request.force)
@@ -548,6 +552,7 @@ class ObjectApi:
             if isinstance(item, Service):
                 edited = transaction.edit(Service, item.id)
                 edited.pending_delete = True
+                found = declare_guards(transaction, [edited], [], what)
                 transaction.update(edited)
             elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
                 # Its only users are being removed, and it is deleted after them.
@@ -557,7 +562,7 @@ class ObjectApi:
                     revoke_node(transaction, item)
                 transaction.delete(kind, item.id)
             self._membership.record(transaction, item, None, origin)
-            return item.id, name_of(item)
+            return item.id, name_of(item), found
 
         node: Node | None = resolve(self._store, kind, request.reference) if kind is Node else None
         warnings = []
@@ -568,11 +573,11 @@ class ObjectApi:
         with translate_errors(what):
             if node is not None and not request.rejoin:
                 await self._nodes.remove_from_raft(self._store, node, request, what)
-            object_id, name = await self._store.update(
+            object_id, name, found = await self._store.update(
                 rechecked(request, write), reason=f"remove {label_of(kind)}", in_thread=True
             )
         _log.info("object.removed", kind=label_of(kind), name=name, id=object_id)
-        return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
+        return object_id, name, warnings + found + self._nodes.warnings(self._store, node, None)
 
 
 def _check_logins(logins: Sequence[RegistryLogin], kind: Kind, what: str) -> None:

@@ -8,26 +8,24 @@ from orch_manager.api.nodes import removal_problem
 from orch_manager.api.stacks import pruning
 from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_name_visible
 from orch_manager.state import task_states
-from orch_manager.state.objects import missing_references, used_ids
+from orch_manager.state.objects import kept_secret_ids, missing_references, used_ids
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.entrances import routes_among
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import serving_specs
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import EndpointSpec
 from orch_rpc.errors import NotFound
 
 
-def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: ServiceSpec, what: str) -> None:
-    """Checks the references that a spec adds to the old one.
+def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: Service, what: str) -> None:
+    """Checks the references that a spec adds to those of the stored service.
 
     Raises:
         NotFound: a network, secret or config has been deleted or is marked for deletion.
     """
-    for object_id in sorted(used_ids(spec) - used_ids(old)):
+    for object_id in sorted(used_ids(spec) - used_ids(old.spec) - kept_secret_ids(old)):
         item = reader.get(Network, object_id) or reader.get(Secret, object_id) or reader.get(Config, object_id)
         if item is None:
             raise NotFound(what, f"{', '.join(missing_references(reader, spec))} no longer exists")
@@ -40,13 +38,12 @@ def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
     for service in reader.all(Service):
         for spec in serving_specs(service):
             yield name_of(service), spec
-        if routes := routes_among(service.entrances):
-            yield name_of(service), ServiceSpec(endpoint=EndpointSpec(routes=routes))
 
 
 def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
     """Returns the names of the services that use an object, including those that are being removed."""
     users = {name for name, spec in _specs_in_use(reader) if item.id in used_ids(spec)}
+    users |= {name_of(service) for service in reader.all(Service) if item.id in kept_secret_ids(service)}
     if isinstance(item, Network):
         users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
     return users

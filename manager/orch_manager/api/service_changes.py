@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_manager.admission.autoscale import check_count
+from orch_manager.admission.guards import declare_guards
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, respelled
@@ -21,6 +22,7 @@ from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
+from orch_manager.state.routes import keep_guards, kept_guard_warnings
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
@@ -70,10 +72,12 @@ def write_spec(
         spec = copy_spec(respelled(spec, service))
         spec.task.pod_version = service.spec.task.pod_version  # another member may have changed during the request
         members = [Member(spec, service)]
+    about_guards: list[str] = []
     for new, current in members:
         if rollback:
+            about_guards += _keep_guards(transaction, service, new)
             _check_references_exist(transaction, service, new, what)
-        check_not_removed(transaction, new, (current or service).spec, what)
+        check_not_removed(transaction, new, current or service, what)
     # A sharer that came with the pod's abandoned release has no version to return to.
     given_up = added_sharers(transaction, service) if rollback and is_pod_release(service) else []
     context = RequestContext(now_ms, service.team, is_rollback=rollback, pruned=[*map(name_of, given_up)])
@@ -94,7 +98,9 @@ def write_spec(
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         job_schedules.start_run(edited, now_ms, "the job was restarted")
-    about_data = data_warnings(transaction, written)
+    declares = not rollback and (not is_restart or spec.endpoint.routes != service.spec.endpoint.routes)
+    about_guards += declare_guards(transaction, written, [name_of(edited)] if declares else [], what)
+    found = about_guards + data_warnings(transaction, written)
     for each in written:
         if rollback and not is_job(service):
             note_requested_rollback(each, now_ms)
@@ -103,7 +109,13 @@ def write_spec(
         transaction.update(as_given_up(sharer))
     if is_standalone(edited):
         update_tasks(transaction, edited)
-    return edited, warnings + about_data if rollback else about_data  # an update has collected the others before
+    return edited, warnings + found if rollback else found  # an update has collected the others before
+
+
+def _keep_guards(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
+    earlier = copy_spec(restored)
+    keep_guards(transaction, service.stack_id or service.id, restored.endpoint.routes)
+    return kept_guard_warnings([earlier], [restored])
 
 
 def _check_references_exist(transaction: Transaction, service: Service, restored: ServiceSpec, what: str) -> None:

@@ -24,10 +24,12 @@ class _Encoded(NamedTuple):
 
     version: int
     frames: list[bytes]
+    #: They follow `frames` in the same assignment set, and replace headers with their guarded forms.
+    guard_frames: list[bytes]
 
     @property
     def size_bytes(self) -> int:
-        return sum(map(len, self.frames))
+        return sum(map(len, self.frames + self.guard_frames))
 
 
 class Audiences:
@@ -84,22 +86,36 @@ class Topic:
         #: The changes for the next version: new entries, and the rest.
         self._added: list[bytes] = []
         self._changes = EndpointBatch()
+        #: The entries that only nodes which apply guards get, by service ID, and those that the next version has.
+        self._guarded: dict[str, bytes] = {}
+        self._added_guarded: dict[str, bytes] = {}
         #: The log leads from `_log_start` to the current version.
         self._log: deque[_Encoded] = deque()
         self._log_start = self._log_bytes = 0
         self._snapshot: _Encoded | None = None
         self._snapshot_credit_bytes = 0
 
-    def set_header(self, header: ServiceEndpoints) -> None:
-        """Adds a service, or changes anything but its rows."""
-        self.service_ids.add(header.service_id)
-        self._add(header.service_id, EndpointBatch(services=[header]))
+    def set_header(self, header: ServiceEndpoints, guarded: ServiceEndpoints | None = None) -> None:
+        """Adds a service, or changes anything but its rows. Nodes that apply guards get `guarded`, if it is given."""
+        service_id = header.service_id
+        self.service_ids.add(service_id)
+        self._add(service_id, EndpointBatch(services=[header]))
+        if guarded is None:
+            self._drop_guarded(service_id)
+        else:
+            entry = EndpointBatch(services=[guarded]).SerializeToString()
+            self._guarded[service_id] = self._added_guarded[service_id] = entry
+
+    def _drop_guarded(self, service_id: str) -> None:
+        self._guarded.pop(service_id, None)
+        self._added_guarded.pop(service_id, None)
 
     def remove_service(self, service_id: str, rows: Iterable[Row]) -> None:
         """Removes a service with its rows."""
         for row in rows:
             self._remove_row(row)
         del self._entries[service_id]
+        self._drop_guarded(service_id)
         self.service_ids.remove(service_id)
         self.need_peers.discard(service_id)
         self._changes.removed_services.append(service_id)
@@ -158,8 +174,8 @@ class Topic:
         if not self._added and not changes:
             return False
         self.version += 1
-        logged = _Encoded(self.version, self._frames([changes, *self._added], after=self.version - 1))
-        self._added = []
+        logged = self._encode([changes, *self._added], self._added_guarded, after=self.version - 1)
+        self._added, self._added_guarded = [], {}
         self._log.append(logged)
         self._log_bytes += logged.size_bytes
         self._snapshot_credit_bytes -= logged.size_bytes
@@ -171,17 +187,26 @@ class Topic:
             self._snapshot = None
         return True
 
-    def since(self, version: int | None) -> list[bytes]:
+    def since(self, version: int | None, *, with_guards: bool = False) -> list[bytes]:
         """Returns the frames that bring a node from a version, or from nothing, to the current one."""
-        frames: list[bytes] = []
+        steps: list[_Encoded] = []
         if version is None or version < self._log_start:
             if self._snapshot is None:
-                self._snapshot = _Encoded(self.version, self._frames(self._entries.values(), after=None))
+                self._snapshot = self._encode(self._entries.values(), self._guarded, after=None)
                 # It is reused until the log that must follow it has a quarter of its size.
                 self._snapshot_credit_bytes = self._snapshot.size_bytes // 4
-            version, frames = self._snapshot
+            version, steps = self._snapshot.version, [self._snapshot]
         newer = list(takewhile(lambda logged: logged.version > version, reversed(self._log)))
-        return frames + [frame for logged in reversed(newer) for frame in logged.frames]
+        frames = []
+        for step in (*steps, *reversed(newer)):
+            frames += step.frames
+            if with_guards:
+                frames += step.guard_frames
+        return frames
+
+    def _encode(self, entries: Iterable[bytes], guarded: dict[str, bytes], *, after: int | None) -> _Encoded:
+        guard_frames = self._frames(guarded.values(), after=self.version) if guarded else []
+        return _Encoded(self.version, self._frames(entries, after=after), guard_frames)
 
     def _frames(self, entries: Iterable[bytes], *, after: int | None) -> list[bytes]:
         frames = []

@@ -8,6 +8,7 @@ from itertools import filterfalse
 from orch_manager.state.objects import used_ids
 from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services import effects
 from orch_model.services.releases import is_same_release, version_has_run
 from orch_proto import objects_pb2 as objects
@@ -39,12 +40,11 @@ def rollback_target(current: StackVersion, earlier: Sequence[StackVersion]) -> S
 
 
 def _without_renewals(version: StackVersion) -> StackVersion:
-    """Returns a copy whose routes say only whether they have a certificate of their own."""
+    """Returns a copy whose routes say only whether they have a certificate or passwords, and not which."""
     plain = StackVersion(spec=version.spec)
     for spec in plain.spec.services:
-        for route in spec.endpoint.routes:
-            if route.certificate_id:
-                route.certificate = route.certificate_id = "own"
+        for use in route_secrets(spec.endpoint.routes):
+            use.refer_to("own", "own")
     return plain
 
 

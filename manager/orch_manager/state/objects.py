@@ -4,11 +4,13 @@ from collections.abc import Sequence
 
 from orch_manager.store.tables import StoreReader
 from orch_model.compatibility import prefix_covers
+from orch_model.ingress.entrances import held_routes, routes_among
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
-from orch_proto.types_pb2 import NetworkAttachmentConfig
+from orch_proto.types_pb2 import NetworkAttachmentConfig, Route
 
 
 def copy_spec(spec: ServiceSpec) -> ServiceSpec:
@@ -51,21 +53,32 @@ def referenced_ids(spec: TaskSpec) -> set[str]:
 
 
 def used_ids(spec: ServiceSpec) -> set[str]:
-    """Like `referenced_ids`, with the certificates of a service's routes."""
-    return referenced_ids(spec.task) | {route.certificate_id for route in spec.endpoint.routes if route.certificate_id}
+    """Like `referenced_ids`, with the secrets of a service's routes."""
+    return referenced_ids(spec.task) | {use.id for use in route_secrets(spec.endpoint.routes) if use.id}
+
+
+def guards_as_routes(service: Service) -> list[Route]:
+    """Returns routes that would declare the guards in force on a service's hosts."""
+    hosts = sorted({route.host for route in held_routes(service) if route.host in service.guards})
+    return [Route(host=host, guard=service.guards[host].guard) for host in hosts]
+
+
+def kept_secret_ids(service: Service) -> set[str]:
+    """Returns the IDs of the secrets that a service needs besides its specs: for kept routes, and for guards."""
+    if not service.entrances and not service.guards:
+        return set()
+    return {use.id for use in route_secrets([*routes_among(service.entrances), *guards_as_routes(service)])}
 
 
 def missing_references(reader: StoreReader, service: ServiceSpec) -> list[str]:
     """Returns a service's references to objects that no longer exist, such as "secret shop_key"."""
     spec = service.task
-    certificates = {
-        route.certificate
-        for route in service.endpoint.routes
-        if route.certificate_id and not reader.get(Secret, route.certificate_id)
+    of_routes = {
+        use.name for use in route_secrets(service.endpoint.routes) if use.id and not reader.get(Secret, use.id)
     }
     secrets = (each for each in secret_references(spec.container) if not reader.get(Secret, each.secret_id))
     configs = (each for each in spec.container.configs if not reader.get(Config, each.config_id))
-    missing = [f"secret {name}" for name in certificates]
+    missing = [f"secret {name}" for name in sorted(of_routes)]
     missing += [f"secret {each.secret_name}" for each in secrets]
     missing += [f"config {each.config_name}" for each in configs]
     missing += [f"network {each.target}" for each in spec.networks if not reader.get(Network, each.target)]

@@ -8,6 +8,7 @@ from typing import Any
 
 from orch_manager.store.changes import FRAME_BYTES
 from orch_manager.store.errors import TransactionTooLarge
+from orch_manager.store.guards import settle_guards
 from orch_manager.store.schema import AnyKind
 from orch_manager.store.transaction import Transaction
 from orch_proto.defaults import TRANSACTION_BYTES
@@ -34,6 +35,7 @@ class Update:
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError("a function given to the store must not be async")
+        settle_guards(transaction)
         changes = transaction.changes
         if not changes.changes:
             return result, b""

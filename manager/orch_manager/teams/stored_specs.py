@@ -8,7 +8,7 @@ from orch_manager.admission.allowance import Allowance, Excess, describe_excesse
 from orch_manager.admission.quotas import requested_usage
 from orch_manager.releases.revisions import forget_previous
 from orch_manager.state import task_states
-from orch_manager.state.objects import copy_spec
+from orch_manager.state.objects import copy_spec, guards_as_routes
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
@@ -48,9 +48,12 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
     if not isinstance(item, Service):
         return list(allowance.excesses(item.spec))
     found = [excess for spec in active_specs(item) for excess in allowance.excesses(spec)]
-    if given := [each for each in item.entrances if each.is_given]:
+    given = [each for each in item.entrances if each.is_given]
+    if given or item.guards:
         spec = copy_spec(item.spec)
-        spec.endpoint.CopyFrom(EndpointSpec(routes=routes_among(given), ports=ports_among(given)))
+        spec.endpoint.CopyFrom(
+            EndpointSpec(routes=routes_among(given) + guards_as_routes(item), ports=ports_among(given))
+        )
         found += allowance.excesses(spec)
     earlier = (task for task in active_templates(reader, item) if task != item.spec.task)
     found += [excess for task in earlier for excess in allowance.task_excesses(task)]

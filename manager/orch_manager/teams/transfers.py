@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from orch_manager.state.objects import is_guest, referenced_ids, used_ids
+from orch_manager.state.objects import is_guest, kept_secret_ids, referenced_ids, used_ids
 from orch_manager.state.owners import Owned
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
@@ -90,7 +90,7 @@ def used_by(reader: StoreReader, users: Iterable[Named], among: Iterable[Named])
     """Returns those of some objects that are secrets, configs or volumes of certain stacks and services."""
     ids, volumes = set[str](), set[str]()
     for service in _services_in(reader, users):
-        ids |= used_ids(service.spec) | used_ids(service.previous.spec)
+        ids |= used_ids(service.spec) | used_ids(service.previous.spec) | kept_secret_ids(service)
         for task in _possible_templates(reader, service):
             ids |= referenced_ids(task)
         volumes |= volume_patterns(reader, service)

@@ -11,6 +11,7 @@ from typing import Final
 
 from orch_manager.admission.allowance import Allowance
 from orch_manager.admission.backups import check_backups
+from orch_manager.admission.guards import admit_guards
 from orch_manager.admission.privileges import describe_grants
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
@@ -40,6 +41,7 @@ from orch_manager.releases.service_outcomes import retry_if_unwell
 from orch_manager.releases.stack_versions import last_that_ran
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
+from orch_manager.state.routes import kept_guard_warnings
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
@@ -130,6 +132,7 @@ class DeploymentPlanner:
         self._parts.deploy()
         if self._restored is not None:
             self._result.warnings += older_secret_warnings(self._reader, self._result.stack_id, self._restored)
+            self._warn_of_kept_guards(self._restored)
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
         self._result.warnings += admit_services(
             self._reader, writes, self._what, self._context(), self._parts.new_networks
@@ -149,6 +152,7 @@ class DeploymentPlanner:
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
         self._result.updates += move_entrances(self._reader, self._result.stack_id, written, self._now_ms)
+        self._admit_guards()
         for item in (*self._result.creates, *self._result.updates):
             if isinstance(item, Service) and is_job(item):
                 item.deploy_request_id = self._request.request_id
@@ -169,6 +173,17 @@ class DeploymentPlanner:
                     note_restored_release(item, has_run=version_has_run(self._restored))
         if self._replaced:
             self._adopt_counts()
+
+    def _admit_guards(self) -> None:
+        declarers = [] if self._restored else [spec.annotations.name for spec in self._spec.services]
+        written = (*self._result.updates, *self._result.creates)
+        self._result.guards, warnings = admit_guards(self._reader, written, declarers, self._what)
+        self._result.warnings += warnings
+
+    def _warn_of_kept_guards(self, restored: StackVersion) -> None:
+        for version in (self._stack or Stack()).history:
+            if version.number == restored.number:
+                self._result.warnings += kept_guard_warnings(version.spec.services, restored.spec.services)
 
     def _check_atomic_can_run(self) -> None:
         """Refuses an atomic deploy that could only time out."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_manager.api.stacks.snapshots import amend, list_externals
+from orch_manager.state.routes import keep_guards
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Secret, Service, StackVersion
 from orch_proto.types_pb2 import SecretReference, SecretVariable
@@ -14,7 +16,7 @@ _Use = SecretReference | SecretVariable
 
 
 def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, keep_secrets: bool) -> StackVersion:
-    """Returns a copy of a version with the present certificates, and with `keep_secrets`, all present secrets."""
+    """Returns a copy of a version with the present certificates and guards, and with `keep_secrets`, all secrets."""
     version = StackVersion()
     version.CopyFrom(stored)
     kept = set(version.secret_ids) if keep_secrets else set()
@@ -25,13 +27,15 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
         for route in service.spec.endpoint.routes
         if route.certificate_id and not service.pending_delete
     }
-    routes = [route for spec in version.spec.services for route in spec.endpoint.routes if route.certificate_id]
+    routes = [route for spec in version.spec.services for route in spec.endpoint.routes]
+    if keep_secrets:
+        for named in route_secrets(routes):
+            named.refer_to(named.name, _named(reader, named.name).id)
     for route in routes:
-        if present := certified.get(route.host):
+        if route.certificate_id and (present := certified.get(route.host)):
             route.certificate, route.certificate_id = present.certificate, present.certificate_id
             kept.add(route.certificate)
-        elif keep_secrets:
-            route.certificate_id = _named(reader, route.certificate).id
+    kept.update(route.guard.passwords for route in keep_guards(reader, stack_id, routes))
     if keep_secrets:
         for use, now in _uses(reader, stack_id, version):
             use.secret_name, use.secret_id = now.secret_name, now.secret_id

@@ -20,6 +20,7 @@ from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import current_copies, lost_copies
 from orch_manager.state.volume_options import with_passwords
+from orch_manager.store.guards import Guards
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
@@ -54,6 +55,8 @@ class Deployment:
     grants: list[Grant] = field(default_factory=list)
     #: The last version that ran before this deploy, or 0.
     last_good_version: int = 0
+    #: For `Transaction.declared_guards`.
+    guards: Guards = field(default_factory=dict)
 
     @property
     def changed(self) -> bool:

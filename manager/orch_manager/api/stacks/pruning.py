@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import TypeVar
 
 from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_visible
-from orch_manager.state.objects import used_ids
+from orch_manager.state.objects import kept_secret_ids, used_ids
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, SUPERSEDED_LABEL
@@ -73,6 +73,6 @@ def outside_users(reader: StoreReader, stack_id: str, kept_service_ids: Collecti
         is_one_off = service.spec.task.standalone.like_service_id
         is_outside = service.stack_id != stack_id or is_one_off or service.id in kept_service_ids
         if is_outside and not service.pending_delete:
-            for object_id in used_ids(service.spec):
+            for object_id in used_ids(service.spec) | kept_secret_ids(service):
                 users[object_id] = mention(service.spec) if is_visible(reader, service) else HIDDEN_SERVICE
     return users

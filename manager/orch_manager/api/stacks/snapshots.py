@@ -8,6 +8,7 @@ from orch_manager.state.objects import copy_spec
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.labels import is_listed
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import partner_of
@@ -97,9 +98,7 @@ def list_externals(spec: StackSpec) -> None:
         "secrets": {secret.secret_name for task in tasks for secret in secret_references(task.container)},
         "configs": {config.config_name for task in tasks for config in task.container.configs},
     }
-    used["secrets"].update(
-        filter(None, (route.certificate for item in spec.services for route in item.endpoint.routes))
-    )
+    used["secrets"].update(use.name for item in spec.services for use in route_secrets(item.endpoint.routes))
     for kind, names in used.items():
         defined = {entry.annotations.name for entry in getattr(spec, kind)}
         getattr(spec, f"external_{kind}")[:] = sorted(names - defined)

@@ -10,14 +10,13 @@ from orch_manager.control_loops.data_safety.copies import is_lost_with_node
 from orch_manager.releases.stack_versions import needed_ids
 from orch_manager.state import task_states
 from orch_manager.state.faults import attempt, tolerate
-from orch_manager.state.objects import find_ingress, referenced_ids, used_ids
+from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
 from orch_manager.state.stack_volumes import copies_left_by
 from orch_manager.state.volume_copies import LOST, as_lost, predecessors_after_loss, without_service
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
-from orch_model.ingress.entrances import routes_among
 from orch_model.labels import KEPT_FOR_ROLLBACK, PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
 from orch_model.services.releases import active_specs
@@ -180,7 +179,11 @@ class RemovalLoop:
         if not _drop_logins(transaction, stack.id):
             self._dirty = True
             return
-        users = {key: each.id for each in transaction.all(Service) for key in tolerate(each, used_ids, each.spec) or ()}
+        users = {
+            key: each.id
+            for each in transaction.all(Service)
+            for key in kept_secret_ids(each).union(tolerate(each, used_ids, each.spec) or ())
+        }
         retained = False
         for kind in (Network, Secret, Config):
             for item in transaction.find(kind, stack_id=stack.id):
@@ -267,7 +270,7 @@ def _users(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -
         previous = tolerate(service, used_ids, service.previous.spec) or set()
         # A previous revision that can still get tasks keeps all that it uses.
         needed = previous if len(active_specs(service)) > 1 else previous & for_rollback
-        needed.update(route.certificate_id for route in routes_among(service.entrances))
+        needed |= kept_secret_ids(service)
         users |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)
     for task in _unfinished(transaction):
         if len(users) == len(wanted):

@@ -1,0 +1,88 @@
+"""Reads the guards in force, and finds who answers their logins. See docs/decisions/0103-guards.md."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import Final
+
+from orch_model.access.teams import ADMINISTRATORS
+from orch_model.compatibility import GUARDS_PROTOCOL_VERSION
+from orch_model.ingress.entrances import served_routes
+from orch_model.ingress.syntax import serves, wildcard_of
+from orch_model.labels import NAMESPACE_LABEL
+from orch_proto.dispatcher_pb2 import AssignedGuard
+from orch_proto.objects_pb2 import Node, Service
+from orch_proto.types_pb2 import Guard
+
+_SALT_LENGTH: Final = 32
+
+
+def owner_key(service: Service) -> str:
+    """Identifies the owner of a service's routes, as in "sales/stack shop". A stack that is deployed anew keeps it."""
+    annotations = service.spec.annotations
+    stack = annotations.labels.get(NAMESPACE_LABEL)
+    return f"{service.team}/stack {stack}" if stack else f"{service.team}/service {annotations.name}"
+
+
+def owner_team(key: str) -> str:
+    """Returns the team in an `owner_key`."""
+    return key.partition("/")[0]
+
+
+def owner_name(key: str) -> str:
+    """Returns an `owner_key` for display, as in "stack shop"."""
+    return key.partition("/")[2]
+
+
+def may_decide_for(login_owner: str, service: Service) -> bool:
+    """Returns whether an owner may see the cookies of a service's clients, and admit them."""
+    return owner_team(login_owner) in (service.team, ADMINISTRATORS)
+
+
+def login_host(guard: Guard) -> str:
+    """Returns the host in a guard's login, or an empty string."""
+    return guard.login.partition("/")[0]
+
+
+def login_service(guard: Guard, services: Iterable[Service]) -> Service | None:
+    """Returns the service whose tasks a guard's login leads to, whoever owns it."""
+    host = login_host(guard)
+    path = guard.login.removeprefix(host)
+    matches = [
+        (route, service)
+        for service in services
+        for route in served_routes(service)
+        if serves(route.host, host) and f"{path}/".startswith(f"{route.path}/")
+    ]
+    if not matches:
+        return None
+    route, service = max(matches, key=lambda match: (match[0].host == host, len(match[0].path)))
+    return None if route.redirect else service
+
+
+def knows_guards(node: Node) -> bool:
+    """Returns whether a node is known to apply guards."""
+    return node.description.engine.protocol_version >= GUARDS_PROTOCOL_VERSION
+
+
+def guarded_names(service: Service) -> set[str]:
+    """Returns a service's guarded hosts and the wildcards that could serve them. Older nodes get none of these."""
+    if service.pending_delete:
+        return set()
+    return {*service.guards, *map(wildcard_of, service.guards)}
+
+
+def assigned_guards(service: Service) -> dict[str, AssignedGuard]:
+    """Returns the guards of the hosts that a service serves as nodes get them, but without the digests."""
+    assigned = {}
+    for host in {route.host for route in served_routes(service) if route.host in service.guards}:
+        stored = service.guards[host]
+        guard = stored.guard
+        assigned[host] = AssignedGuard(allow=guard.allow, login=guard.login, public=guard.public)
+        if guard.passwords or guard.passwords_id:
+            # An ID is random and its content never changes, so the salt also tells which passwords a node has.
+            assigned[host].password_salt = hashlib.sha256(guard.passwords_id.encode()).hexdigest()[:_SALT_LENGTH]
+        if may_decide_for(stored.login_owner, service):  # one of them may have changed its team
+            assigned[host].login_owner = stored.login_owner
+    return assigned

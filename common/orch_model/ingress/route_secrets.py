@@ -1,0 +1,39 @@
+"""The secrets that routes name: certificates and passwords. No task gets them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from orch_proto.types_pb2 import Guard, Route
+
+
+class RouteSecret(NamedTuple):
+    """A route's reference to a secret. Its fields are ``option`` and ``option_id``."""
+
+    holder: Route | Guard
+    option: str
+
+    @property
+    def name(self) -> str:
+        """The name of the secret."""
+        return str(getattr(self.holder, self.option))
+
+    @property
+    def id(self) -> str:
+        """The ID of the secret, or an empty string before admission."""
+        return str(getattr(self.holder, f"{self.option}_id"))
+
+    def refer_to(self, name: str, secret_id: str) -> None:
+        """Edits the route."""
+        setattr(self.holder, self.option, name)
+        setattr(self.holder, f"{self.option}_id", secret_id)
+
+
+def route_secrets(routes: Iterable[Route]) -> Iterator[RouteSecret]:
+    """Yields the references that routes have."""
+    for route in routes:
+        if route.certificate or route.certificate_id:
+            yield RouteSecret(route, "certificate")
+        if route.guard.passwords or route.guard.passwords_id:
+            yield RouteSecret(route.guard, "passwords")

@@ -1,0 +1,187 @@
+"""Finds the guards that a request declares, checks them, and warns of what stays open. `store.guards` applies them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from orch_manager.state.queries import name_of
+from orch_manager.state.routes import ingress_nodes
+from orch_manager.store.guards import (
+    Guards,
+    bound_guard,
+    declaring_routes,
+    guard_of,
+    held_hosts,
+    holders,
+    routed_login_owner,
+    with_settled_guards,
+)
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState, Transaction
+from orch_model.compatibility import with_versions
+from orch_model.ingress.guards import knows_guards, login_host, may_decide_for, owner_name, owner_team
+from orch_model.ingress.passwords import parse_passwords
+from orch_model.ingress.syntax import wildcard_of
+from orch_model.services.releases import is_leaving
+from orch_proto.objects_pb2 import NODE_STATE_READY, HostGuard, Secret, Service
+from orch_proto.types_pb2 import Guard, Route
+from orch_rpc.authorization import current_call
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_support.text import first_few
+
+_NAMED: Final = 5
+
+
+class AdmittedGuards(NamedTuple):
+    """The result of `admit_guards`."""
+
+    #: For `Transaction.declared_guards`.
+    declared: Guards
+    warnings: list[str]
+
+
+def admit_guards(
+    reader: StoreReader, written: Collection[StoreObject], declarers: Collection[str], what: str
+) -> AdmittedGuards:
+    """Checks what a request does to guards.
+
+    Args:
+        reader: the state before the request.
+        written: what it creates and updates. The services get their guards, which saves a second write.
+        declarers: the names of the services whose specs the user has sent. A rollback has none.
+        what: the first part of error messages.
+
+    Raises:
+        OrchError: the passwords are not valid, or the login service is another team's.
+    """
+    after = PendingState(reader)
+    for item in written:
+        after.set(type(item), item.id, item)
+    declaring = [service for name in declarers for service in after.find(Service, name=name)]
+    declared: dict[str, HostGuard | None] = {}
+    warnings: list[str] = []
+    for service in declaring:
+        for host, route in declaring_routes(service).items():
+            present = guard_of(reader, host)
+            if route.HasField("guard"):
+                guard = declared[host] = _admit(after, service, route, present or HostGuard(), what)
+                warnings += _login_warnings(after, host, guard, present or HostGuard())
+            elif present is not None:
+                declared[host] = None
+                warnings.append(f"{host} is now open to everyone: its route no longer has {_parts(present.guard)}")
+    edited = {item.id: item for item in written if isinstance(item, Service)}
+    originals = {service_id: reader.get(Service, service_id) for service_id in edited}
+    for service in with_settled_guards(after, originals, declared):
+        after.set(Service, service.id, service)
+        if service.id in edited:
+            edited[service.id].CopyFrom(service)
+    touched = (*declaring, *edited.values(), *filter(None, originals.values()))
+    hosts = sorted({host for service in touched for host in held_hosts(service)})
+    changed = [host for host in hosts if guard_of(after, host) not in (None, guard_of(reader, host))]
+    return AdmittedGuards(declared, [*warnings, *_gap_warnings(after, hosts), *_node_warnings(reader, changed)])
+
+
+def declare_guards(
+    transaction: Transaction, written: Collection[Service], declarers: Collection[str], what: str
+) -> list[str]:
+    """Applies `admit_guards` to services that a transaction is about to write. Returns the warnings."""
+    declared, warnings = admit_guards(transaction, written, declarers, what)
+    transaction.declared_guards.update(declared)
+    return warnings
+
+
+def _parts(guard: Guard) -> str:
+    parts = {"allow": guard.allow, "passwords": guard.passwords, "login": guard.login}
+    return " and ".join(name for name, value in parts.items() if value)
+
+
+def _admit(after: StoreReader, service: Service, route: Route, present: HostGuard, what: str) -> HostGuard:
+    """Checks only what is new, so that what runs can be deployed again."""
+    guard = route.guard
+    is_reader = current_call().caller.user_role is UserRole.READ  # whose plan must not depend on a secret's content
+    if guard.passwords_id not in ("", present.guard.passwords_id) and not is_reader:
+        subject = f"service {name_of(service)}: secret {guard.passwords} cannot guard {route.host}"
+        secret = after.get(Secret, guard.passwords_id) or Secret()
+        if secret.spec.templated:
+            raise InvalidArgument(what, f"{subject}: only tasks expand templates", "remove its template_driver")
+        try:
+            parse_passwords(secret.spec.data)
+        except ValueError as error:
+            raise InvalidArgument(what, f"{subject}: {error}") from None
+    if login_host(guard) == login_host(present.guard):
+        return bound_guard(after, service, guard, present.login_owner)
+    routed = routed_login_owner(after, guard)
+    if routed and not may_decide_for(routed, service):
+        why = f"the login {guard.login} belongs to another team, which would see the cookies of {route.host}"
+        raise FailedPrecondition(what, why, "use a login service of the same team, or of the administrators")
+    return bound_guard(after, service, guard)
+
+
+def _login_warnings(after: StoreReader, host: str, new: HostGuard, present: HostGuard) -> Iterator[str]:
+    login = new.guard.login
+    if not login:
+        return
+    if routed_login_owner(after, new.guard) != new.login_owner:
+        yield (
+            f"{host} admits nobody until {_shown(new.login_owner)} routes {login}: "
+            "if another stack is to do that, deploy it, and then this one again"
+        )
+    elif login_host(new.guard) == login_host(present.guard) and new.login_owner != present.login_owner:
+        yield f"{_shown(new.login_owner)} now decides who enters {host}, instead of {_shown(present.login_owner)}"
+
+
+def _shown(owner: str) -> str:
+    return owner_name(owner) if current_call().caller.may_see(owner_team(owner)) else "a stack outside your team"
+
+
+def _gap_warnings(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
+    """Warns where a guard covers more or less than its owner may think. Routes that are leaving do not count."""
+    services = {each.id: each for host in hosts for each in holders(after, host)}
+    # The hosts below a wildcard are in its stack.
+    for stack_id in {each.stack_id for each in services.values() if each.stack_id and each.guards}:
+        services |= {each.id: each for each in after.find(Service, stack_id=stack_id)}
+    staying = sorted((each for each in services.values() if not is_leaving(each)), key=name_of)
+    routed = {route.host for service in staying for route in service.spec.endpoint.routes}
+    declared = {host for service in staying for host in declaring_routes(service)}
+    touched = set(hosts)
+    for host in sorted(host for host in routed if touched & {host, wildcard_of(host)}):
+        is_guarded = guard_of(after, host) is not None
+        if is_guarded and host not in declared:
+            yield (
+                f"{host} keeps its guard, although no route declares it: "
+                f"to change it or to open the host, add the route {host} without a path"
+            )
+        elif not is_guarded and guard_of(after, wildcard_of(host)):
+            yield f"{host} is open: it has a route of its own, so repeat the guard of {wildcard_of(host)} there"
+    for service in staying:
+        if touched & held_hosts(service):
+            yield from _bypass_warnings(service)
+
+
+def _bypass_warnings(service: Service) -> Iterator[str]:
+    hosts = {route.host for route in service.spec.endpoint.routes if not route.redirect}
+    guarded = sorted(hosts & set(service.guards))
+    if not guarded:
+        return
+    subject = f"service {name_of(service)} is guarded on {first_few(guarded, _NAMED)}"
+    if service.spec.endpoint.ports:
+        yield f"{subject}, but not on its published ports: remove those that it does not need"
+    if others := sorted(hosts.difference(guarded)):
+        yield f"{subject}, but open on {first_few(others, _NAMED)}: each host needs its own guard"
+
+
+def _node_warnings(reader: StoreReader, changed: list[str]) -> Iterator[str]:
+    if not changed:
+        return
+    hosts = first_few(changed, _NAMED)
+    nodes = ingress_nodes(reader)
+    if old := [node for node in nodes if node.status.state == NODE_STATE_READY and not knows_guards(node)]:
+        yield f"{hosts} is not served by nodes that are too old for guards: {with_versions(old)}; run orch node upgrade"
+    if away := sorted(node.description.hostname or node.id for node in nodes if node.status.state != NODE_STATE_READY):
+        yield (
+            f"the new guard of {hosts} cannot reach {first_few(away, _NAMED)}: "
+            "a node that is only cut off serves as before until it reconnects, so keep clients away from it"
+        )
