@@ -32,7 +32,7 @@ test_needs=(
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils debootstrap:debootstrap
   openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client pebble:pebble
-  h2load:nghttp2-client patchelf:patchelf
+  h2load:nghttp2-client patchelf:patchelf named:bind9
 )
 # Chromium without a user interface needs far fewer libraries. Ubuntu offers Chromium only as a snap, which cannot run in
 # the tests' namespaces; tests/web uses another build if it finds one, and is skipped otherwise.
