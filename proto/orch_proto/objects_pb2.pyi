@@ -1753,6 +1753,7 @@ class FailingRoute(_message.Message):
     SPEC_VERSIONS_FIELD_NUMBER: _builtins.int
     FINDING_FIELD_NUMBER: _builtins.int
     FINDING_NODE_ID_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     path: _builtins.str
     port: _builtins.int
@@ -1765,6 +1766,7 @@ class FailingRoute(_message.Message):
     finding: _types_pb2.TaskFinding.ValueType
     """What explains the errors in one of the tasks, and the node of that task."""
     finding_node_id: _builtins.str
+    protocol: _types_pb2.RouteProtocol.ValueType
     @_builtins.property
     def spec_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The versions of the tasks that have failed requests: at most two."""
@@ -1782,10 +1784,11 @@ class FailingRoute(_message.Message):
         spec_versions: _abc.Iterable[_builtins.int] | None = ...,
         finding: _types_pb2.TaskFinding.ValueType = ...,
         finding_node_id: _builtins.str = ...,
+        protocol: _types_pb2.RouteProtocol.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "error_percent", b"error_percent", "finding", b"finding", "finding_node_id", b"finding_node_id", "host", b"host", "node_id", b"node_id", "path", b"path", "port", b"port", "since_unix_ms", b"since_unix_ms", "spec_versions", b"spec_versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "error_percent", b"error_percent", "finding", b"finding", "finding_node_id", b"finding_node_id", "host", b"host", "node_id", b"node_id", "path", b"path", "port", b"port", "protocol", b"protocol", "since_unix_ms", b"since_unix_ms", "spec_versions", b"spec_versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -69,6 +69,7 @@ def test_an_outage_is_named_once(figures: dict[str, int], severity: Severity, ca
             if second == 120:
                 (diagnosis,) = known_route_problems(snapshot(cluster))
                 assert ("127.0.0.1" in diagnosis.advice) == ("connection_errors" in figures)
+                assert ("add `protocol: h2c`" in diagnosis.advice) == ("connection_errors" in figures)
                 assert has_same_settings(before, cluster.web)
                 visit(cluster, 100, 2)
             assert second < 141 or not found

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from orch_agent.ingress import guard_rules
+from orch_agent.ingress import guard_rules, sticky
+from orch_agent.ingress.desired import ServerKey
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
@@ -24,7 +25,7 @@ TRUSTED_MAP: Final = "trusted.map"
 HOLDING_MAP: Final = "holding.map"
 #: Its values. A replacement may have to wait for a draining task, so requests are then held twice as long.
 EMPTY, DRAINING = "empty", "draining"
-MAPS: Final = (guard_rules.GUARDS_MAP, SETTINGS_MAP, TRUSTED_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
+MAPS: Final = (guard_rules.GUARDS_MAP, SETTINGS_MAP, TRUSTED_MAP, sticky.STICKY_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
 #: A histogram of each backend's response times. HAProxy's own `rtime` will not do: it is a moving average over about
@@ -37,7 +38,9 @@ CERTIFICATE_LIST: Final = "certificates.list"
 LOG_RING: Final = "events"
 #: Servers that are added at run time get no defaults, and without these they reuse no connections.
 #: Unused ones must go before the task closes them, often after 2 s, or a request on its way is lost.
-SERVER_OPTIONS: Final = "pool-max-conn -1 pool-purge-delay 150ms"
+_POOL_OPTIONS: Final = "pool-max-conn -1 pool-purge-delay 150ms"
+#: Few servers take WebSockets over HTTP/2 (RFC 8441).
+_H2C_OPTIONS: Final = "proto h2 ws h1"
 #: The words of a line of the access log. "-" stands for a missing value. Only the path, which is last, is free text.
 ACCESS_FIELDS: Final = {
     "client": "%[var(txn.client)]",
@@ -51,7 +54,8 @@ ACCESS_FIELDS: Final = {
     "path": "%[var(txn.path)]",
 }
 _MAX_THREADS: Final = 8
-_SUCCESSOR_SERVER: Final = f'server {SUCCESSOR} "unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0'
+_TO_SUCCESSOR: Final = f'"unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0'
+_SUCCESSOR_SERVER: Final = f"server {SUCCESSOR} {_TO_SUCCESSOR}"
 #: The longest chain of trusted proxies.
 _HOPS: Final = 4
 _FORWARDED: Final = "".join(
@@ -218,6 +222,9 @@ defaults relay
 
 backend successor from relay
   {_SUCCESSOR_SERVER}
+  # HTTP/1.1 cannot carry a gRPC response that has only a status.
+  server grpc {_TO_SUCCESSOR} proto h2 weight 0
+  use-server grpc if {{ req.hdr(content-type) -m beg application/grpc }}
   # It has nothing to do with this backend, but each section can have only one.
   stick-table type string len 128 size 50k expire 1m store conn_cur
 
@@ -263,6 +270,8 @@ hdr Retry-After 5 hdr Cache-Control no-store
   http-request add-header X-Forwarded-Host %[req.fhdr(host)]
   http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]
   http-request add-header X-Forwarded-Prefix %[var(txn.route),field(4,:)] if strips
+  {sticky.ON_REQUEST}
+  {sticky.ON_RESPONSE}
   # Their clients reconnect by themselves. A stream that answers a POST has an end, and could not be resumed.
   http-response set-var-fmt(txn.stream) %b/%s \
 if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-stream }}
@@ -304,12 +313,20 @@ def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[
     }
 
 
-def backend_file(backend: str, servers: Iterable[tuple[str, str, int]] = ()) -> tuple[str, str]:
-    """Returns the name and content of a backend's file, given the name, address and weight of each server."""
+def server_options(server: ServerKey) -> str:
+    """Returns what follows a server's address, in a file or a command."""
+    return f"{_POOL_OPTIONS} {_H2C_OPTIONS}" if server.is_h2c else _POOL_OPTIONS
+
+
+def backend_file(backend: str, servers: Iterable[tuple[ServerKey, str, int]] = ()) -> tuple[str, str]:
+    """Returns the name and content of a backend's file, given the key, address and weight of each server."""
     return f"{BACKENDS_DIRECTORY}/{backend}.cfg", (
         f"backend {backend} from route\n  {_SUCCESSOR_SERVER} weight 0\n"
         f"  use-server {SUCCESSOR} if {{ var(txn.is_passed_on) -m found }}\n"
-        + "".join(f"  server {name} {address} weight {weight} {SERVER_OPTIONS}\n" for name, address, weight in servers)
+        f"  {sticky.USE_SERVER}\n"
+        + "".join(
+            f"  server {key.name} {address} weight {weight} {server_options(key)}\n" for key, address, weight in servers
+        )
     )
 
 

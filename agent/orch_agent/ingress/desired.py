@@ -18,13 +18,14 @@ from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
-from orch_proto.types_pb2 import Route
+from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, Route
 
 MAX_WEIGHT: Final = 256
 _WORD: Final = re.compile(r"[-_A-Za-z0-9]{1,128}")
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n(?:[A-Za-z0-9+/=]+\n)+-----END \1-----")
 #: A command must fit in HAProxy's buffer.
 _MAX_PATH_LENGTH: Final = 2048
+_H2C_SUFFIX: Final = ".h2c"
 
 
 class RouteKey(NamedTuple):
@@ -42,17 +43,19 @@ class ServerKey(NamedTuple):
     task_id: str
     spec_version: int
     port: int
+    is_h2c: bool = False
 
     @property
     def name(self) -> str:
         """The server's name in HAProxy."""
-        return ".".join(map(str, self))
+        suffix = _H2C_SUFFIX if self.is_h2c else ""
+        return f"{self.service_id}.{self.task_id}.{self.spec_version}.{self.port}{suffix}"
 
     @classmethod
     def parse(cls, name: str) -> ServerKey:
         """Reads a name. Raises ValueError if it is not that of a server."""
-        service_id, task_id, version, port = name.split(".")
-        return cls(service_id, task_id, int(version), int(port))
+        service_id, task_id, version, port = name.removesuffix(_H2C_SUFFIX).split(".")
+        return cls(service_id, task_id, int(version), int(port), name.endswith(_H2C_SUFFIX))
 
 
 def valid_routes(service: dispatcher.ServiceEndpoints) -> dict[RouteKey, Route]:
@@ -79,6 +82,14 @@ def valid_endpoints(endpoints: Sequence[RouteEndpoint]) -> list[RouteEndpoint]:
 def port_of(route: Route, endpoint: RouteEndpoint, service: dispatcher.ServiceEndpoints) -> int:
     """Returns the port at which a task takes a route's requests, or 0 if it takes none."""
     return target_port(service, endpoint.spec_version, route_name(route), route.port)
+
+
+def speaks_h2c(route: Route, endpoint: RouteEndpoint, service: dispatcher.ServiceEndpoints) -> bool:
+    """Returns whether a task takes a route's requests over HTTP/2."""
+    protocol = route.protocol
+    if endpoint.spec_version in service.targets:
+        protocol = service.targets[endpoint.spec_version].protocols.get(route_name(route), protocol)
+    return protocol == ROUTE_PROTOCOL_H2C
 
 
 def weights(endpoints: Sequence[RouteEndpoint], canary: dispatcher.CanaryShare | None) -> dict[str, int]:

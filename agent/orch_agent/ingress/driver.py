@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
 from orch_agent.errors import CommandRefused, LinkRefused
-from orch_agent.ingress import config, desired, guards
+from orch_agent.ingress import config, desired, guards, sticky
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.guard_rules import GUARDS_MAP
@@ -94,6 +94,7 @@ def _ports(
 def _servers(
     service_id: str,
     service: dispatcher.ServiceEndpoints,
+    route: Route,
     ports: Mapping[RouteEndpoint, int],
     addresses: Mapping[tuple[str, int], str],
 ) -> dict[ServerKey, Server]:
@@ -102,7 +103,7 @@ def _servers(
     weights = desired.weights(list(reachable), service.canary if service.HasField("canary") else None)
     servers = {}
     for task, port in reachable.items():
-        key = ServerKey(service_id, task.task_id, task.spec_version, port)
+        key = ServerKey(service_id, task.task_id, task.spec_version, port, desired.speaks_h2c(route, task, service))
         servers[key] = Server(addresses[task.task_id, port], weights.get(task.task_id, 0))
     return servers
 
@@ -142,6 +143,8 @@ class Driver:
         #: The maps that a process with an older configuration lacks. Only their files change, for the next process.
         self._unknown_maps: set[str] = set()
         self._unused_guards = guards.UnusedGuards()
+        #: The keys that each backend has in the map of cookies.
+        self._sticky_keys: dict[str, set[str]] = {}
         self._routes_of_host: Counter[str] = Counter()
         #: The file names of each host's certificates. There are two while one is replaced.
         self.certificates: dict[str, list[str]] = {}
@@ -155,6 +158,7 @@ class Driver:
             self._maps[name] = entries or {}
             if entries is None:
                 self._unknown_maps.add(name)
+        self._sticky_keys = sticky.keys_by_backend(self._maps[sticky.STICKY_MAP])
         for name, host, *_ in await self.api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
             self.certificates.setdefault(host, []).append(name)
         for key, value in self._maps[config.ROUTES_MAP].items():
@@ -163,7 +167,7 @@ class Driver:
             self._use(name, service_id).route = RouteKey(service_id, host, key[len(host) : -1])
             self._routes_of_host[host] += 1
         for state in await self.api.servers():
-            if state.name != config.SUCCESSOR:
+            if config.SUCCESSOR not in (state.backend, state.name):
                 server = ServerKey.parse(state.name)
                 self._use(state.backend, server.service_id).servers[server] = Server(state.address, state.weight)
         for (name, server_name), row in (await self.api.stat(_COLUMNS)).items():
@@ -196,7 +200,7 @@ class Driver:
         changed.update(f"b{number}" for number in range(count, count + extra_backends))
         for name in changed.difference(config.MAPS, [config.CERTIFICATE_LIST]):
             servers = self.backends.get(name, Backend(name)).servers
-            enabled = [(key.name, each.address, each.weight) for key, each in servers.items() if each.weight]
+            enabled = [(key, each.address, each.weight) for key, each in servers.items() if each.weight]
             self._files.write(*config.backend_file(name, enabled))
         for name in changed & self._maps.keys():
             self._files.write(name, config.lines_text(self._maps[name]))
@@ -356,7 +360,7 @@ class Driver:
             is_complete = False
         for backend in self._by_service.get(service_id, {}).values():
             route = routes.get(backend.route) if backend.route else None
-            servers = _servers(service_id, service, ports.get(backend.route, {}), addresses)
+            servers = _servers(service_id, service, route, ports.get(backend.route, {}), addresses) if route else {}
             backend.retiring = backend.servers.keys() - servers.keys()
             backend.stopping = stopping
             await self._set_backend(backend, route, servers, service)
@@ -378,6 +382,7 @@ class Driver:
         # Servers are enabled before the route is added, and disabled after it is removed.
         if route is None:
             await self._set_route(backend, None, service)
+        await self._set_cookies(backend, route, servers)
         has_servers = any(server.weight for server in servers.values())
         if not has_servers:
             await self._hold(backend)
@@ -389,6 +394,14 @@ class Driver:
         await self._set_route(backend, route, service)
         for key in backend.retiring:
             await self._set_server(backend, key, Server(backend.servers[key].address, weight=0))
+
+    async def _set_cookies(self, backend: Backend, route: Route | None, servers: Mapping[ServerKey, Server]) -> None:
+        enabled = (key for key, server in servers.items() if server.weight)
+        entries = sticky.entries(backend.name, enabled) if route and route.sticky else {}
+        obsolete = self._sticky_keys.get(backend.name, set()) - entries.keys()
+        for key in (*entries, *obsolete):
+            await self._set_entry(sticky.STICKY_MAP, key, entries.get(key))
+        self._sticky_keys[backend.name] = set(entries)
 
     async def _hold(self, backend: Backend) -> None:
         """Makes new requests wait. Afterwards, the last server can be disabled."""
@@ -430,7 +443,7 @@ class Driver:
         if old == new:
             return
         if old is None:
-            await self.api.do(f"add server {name} {new.address} {config.SERVER_OPTIONS}", "New server")
+            await self.api.do(f"add server {name} {new.address} {config.server_options(key)}", "New server")
             self._counted.pop((backend.name, key.name), None)
             old = Server(new.address)
         if old.address != new.address:

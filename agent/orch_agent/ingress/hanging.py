@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -47,12 +48,19 @@ class HangDetector:
             silence = self._silences[key] = before.get(key, _Silence(now_s))
             silence.requests += sample.increase.get("stot", 0)
             silence.is_abandoned |= "cli_abrt" in sample.increase
-            limit_ms = defaults.ROUTE_HANG_MS if silence.is_abandoned else defaults.ROUTE_PATIENT_HANG_MS
+            limit_ms = _limit_ms(sample.server, silence)
             is_asked = bool(sample.increase)  # time alone must not turn a few long uploads into errors
             if is_asked and silence.requests >= _FEWEST_REQUESTS and now_s - silence.since_s >= limit_ms / 1000:
                 found[sample.route, sample.server.spec_version] += silence.requests - silence.counted
                 silence.counted = silence.requests
         return found
+
+
+def _limit_ms(server: ServerKey, silence: _Silence) -> float:
+    """A gRPC stream need not begin its response before it has a message, and clients end it by giving up."""
+    if server.is_h2c:
+        return defaults.ROUTE_PATIENT_HANG_MS if silence.is_abandoned else math.inf
+    return defaults.ROUTE_HANG_MS if silence.is_abandoned else defaults.ROUTE_PATIENT_HANG_MS
 
 
 def _fails_to_connect(sample: Sample) -> bool:

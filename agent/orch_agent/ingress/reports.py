@@ -11,7 +11,7 @@ from orch_model.usage import RESPONSE_BOUNDS_MS
 
 #: The columns of ``show stat`` that only grow. Responses are counted when they end.
 COUNTERS: Final = (
-    *("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt"),
+    *("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt", "srv_abrt"),
     *("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other"),
 )
 #: The further counters of a route as a whole: its responses in each bucket of `RESPONSE_BOUNDS_MS`.

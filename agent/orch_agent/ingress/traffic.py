@@ -179,6 +179,9 @@ class TrafficCounter:
             return
         sums = series.sums
         increase = Counter(sample.increase)
+        if sample.server is not None and sample.server.is_h2c:
+            # A task that ends a call while the client is sending resets the stream, which is not an error in HTTP/2.
+            increase["eresp"] = max(0, increase["eresp"] - increase["srv_abrt"])
         sums.update(increase)
         if sample.server is None:
             series.requests = sum(sums[f"hrsp_{code}"] for code in _CODES)

@@ -30,6 +30,7 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.objects_pb2 import FailingRoute, Service
 from orch_proto.types_pb2 import (
+    ROUTE_PROTOCOL_H2C,
     TASK_FINDING_THROTTLED,
     TASK_STATE_RUNNING,
 )
@@ -164,15 +165,23 @@ def _diagnose(snapshot: Snapshot, service: Service, route: FailingRoute) -> tupl
             advice = f"Run `{scale_up_command(service)}`, or remove the route."
         return cause, advice, f"orch explain {name}"
     if route.cause == FailingRoute.CAUSE_CONNECTION:
-        advice = (
-            f"Check that its program serves plain HTTP on port {route.port}, and not only on 127.0.0.1. "
-            "If it does, `orch doctor network` tests the network between the nodes."
-        )
+        advice = _connection_advice(route)
     elif route.cause == FailingRoute.CAUSE_NO_ANSWER:
         advice = f"It may hang, or wait for another service. `orch service restart {name}` replaces its tasks."
     else:
         advice = "Look for the error in its output, and check what it depends on, such as its database."
     return cause, advice, f"orch logs --tail 20 {join(_pod_names(snapshot, service))}"
+
+
+def _connection_advice(route: FailingRoute) -> str:
+    if route.protocol == ROUTE_PROTOCOL_H2C:
+        protocol, hint = "HTTP/2 without TLS", "For HTTP/1.1, remove `protocol: h2c` from the route."
+    else:
+        protocol, hint = "plain HTTP", "For gRPC, add `protocol: h2c` to the route."
+    return (
+        f"Check that its program serves {protocol} on port {route.port}, and not only on 127.0.0.1. {hint} "
+        "Otherwise, `orch doctor network` tests the network between the nodes."
+    )
 
 
 def _pod_names(snapshot: Snapshot, service: Service) -> list[str]:

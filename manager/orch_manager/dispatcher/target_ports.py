@@ -1,4 +1,4 @@
-"""Finds the port at which the tasks of each revision answer a service's routes and published ports.
+"""Finds the port and protocol with which the tasks of each revision answer a service's routes and published ports.
 
 During a release, tasks of several revisions run side by side, and each may listen on other ports. An entrance leads to
 the revisions that declare it. While none of those serves, it leads to the others that are known to listen on its port.
@@ -16,7 +16,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.services.modes import is_job, is_standalone
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, EndpointSpec, PortConfig, Route
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, EndpointSpec, PortConfig, Route, RouteProtocol
 
 
 class _Target(NamedTuple):
@@ -53,8 +53,10 @@ def add_targets(
         # Nodes get only the differences. Port 0 keeps an entrance away from this version.
         differing = (name for name in usual if found.get(name) != usual[name])
         ports = {name: found[name].port if name in found else 0 for name in differing}
-        if ports or spec.proxy_protocol != header.proxy_protocol:
+        protocols = _other_protocols(header.routes, spec, found)
+        if ports or protocols or spec.proxy_protocol != header.proxy_protocol:
             header.targets[version].ports.update(ports)
+            header.targets[version].protocols.update(protocols)
             header.targets[version].proxy_protocol = spec.proxy_protocol
 
 
@@ -67,6 +69,24 @@ def _by_analogy(usual: _Targets, own: _Targets) -> _Targets:
     """Returns a revision's targets for entrances that it lacks. Each follows the others that have its port."""
     known = {target: target for target in own.values()} | {usual[name]: own[name] for name in own if name in usual}
     return {name: known[target] for name, target in usual.items() if target in known}
+
+
+def _other_protocols(
+    routes: Iterable[Route], spec: EndpointSpec, found: _Targets
+) -> dict[str, RouteProtocol.ValueType]:
+    """Returns a revision's protocols where they differ. A route that it lacks follows the others that have its port."""
+    by_name = {route_name(route): route.protocol for route in spec.routes if route.port}
+    by_port: dict[int, set[RouteProtocol.ValueType]] = {}
+    for route in spec.routes:
+        by_port.setdefault(route.port, set()).add(route.protocol)
+    protocols = {}
+    for route in routes:
+        name = route_name(route)
+        if name in found:
+            spoken = {by_name[name]} if name in by_name else by_port.get(found[name].port)
+            if spoken and route.protocol not in spoken:
+                protocols[name] = min(spoken)
+    return protocols
 
 
 def _endpoint_spec(reader: StoreReader, service: Service, version: int) -> EndpointSpec:

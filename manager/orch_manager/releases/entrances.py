@@ -154,6 +154,7 @@ def restore_given_targets(edited: Service, spec: ServiceSpec) -> None:
             continue
         if held.route.port and restored[key].route.port:  # a redirect has no port
             held.route.port = restored[key].route.port
+            held.route.protocol = restored[key].route.protocol
         elif held.HasField("port"):
             held.port.target_port = restored[key].port.target_port
     _store(edited, listed)

@@ -155,17 +155,20 @@ def _carry_over_labels(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) 
 
 
 def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    """Keeps the target's own port where the release changed it, because that belongs to the program."""
+    """Keeps the target's own port and protocol where the release changed them, because they belong to the program."""
 
     def by_name(spec: ServiceSpec) -> dict[str, Route]:
         return {route_name(route): route for route in copy_spec(spec).endpoint.routes}
 
     before, after, routes = by_name(old), by_name(new), by_name(target)
+    pairs = [(route, routes[name]) for name, route in before.items() if name in routes and routes[name].port]
     # For each port of the present program, the one on which the target's program listens instead.
-    ports = {route.port: routes[name].port for name, route in before.items() if name in routes and routes[name].port}
+    ports = {present.port: own.port for present, own in pairs}
+    protocols = {(present.port, present.protocol): own.protocol for present, own in pairs}
     for name, route in after.items():
         if route != before.get(name):
             if route.port:  # a redirect has none
+                route.protocol = protocols.get((route.port, route.protocol), route.protocol)
                 route.port = ports.get(route.port, route.port)
             routes[name] = route
     del target.endpoint.routes[:]

@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 import orch
+from orch_agent.ingress.desired import speaks_h2c
 from orch_agent.network.desired_state import LocalNode, published_ports
+from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto.objects_pb2 import Service, Task
 from simulation.releases.stacks import HOST, Shape
 from simulation.releases.world import World
@@ -114,6 +116,31 @@ def test_each_task_is_reached_at_its_own_port(published: int | str) -> None:
                 assert [port.target_port for port in ports] == [process.port]
             await shop.release(web=site(4, port=84, published=published))
             assert (shop.answers(), shop.is_tidy()) == ({("web", 4)}, True)
+
+    run(scenario())
+
+
+def test_each_task_is_reached_with_its_own_protocol() -> None:
+    """A rollback restores the old program's protocol, even for a route that has changed since the release."""
+
+    def h2c_by_release(shop: Shop) -> set[tuple[int, bool]]:
+        (web,) = shop.nodes[0].services
+        tasks = [RouteEndpoint(each.task_id, each.spec_version) for on in web.networks for each in on.endpoints]
+        return {(shop.processes[each.task_id].release, speaks_h2c(web.routes[0], each, web)) for each in tasks}
+
+    async def scenario() -> None:
+        h2c = {"host": HOST, "port": 80, "protocol": "h2c"}
+        async with running(web=site(1)) as shop:
+            await shop.release(web=site(2, routes=[h2c], canary={"replicas": 1}))
+            assert h2c_by_release(shop) == {(1, False), (2, True)}
+            await shop.release(web=site(3, routes=[h2c]))
+            await shop.release(web=site(3, routes=[h2c | {"sticky": True}]))
+            assert h2c_by_release(shop) == {(3, True)}
+            await shop.api.services.rollback("shop_web")
+            await shop.watch()
+            assert h2c_by_release(shop) == {(1, False)}
+            await shop.release(web=site(1, routes=[h2c]))
+            assert h2c_by_release(shop) == {(1, True)}
 
     run(scenario())
 

@@ -118,6 +118,8 @@ class Rig:
         self.finals: list[Sample] = []
         self.process: asyncio.subprocess.Process | None = None
         self.managed = ManagedProcess("haproxy", haproxy_command(directory=directory), enabled=False)
+        #: The ports of the tasks for which a test has a server of its own.
+        self.ports: dict[str, int] = {}
         self._servers: dict[str, asyncio.Server] = {}
         self._writers: list[asyncio.StreamWriter] = []
         self._keeper = asyncio.create_task(self._keep())
@@ -173,7 +175,10 @@ class Rig:
             raise LinkRefused("limit", "too many targets")
         async with self.network_lock:
             self.targets[service_id] = set(targets)
-        return {each: f"127.0.0.1:{self._servers[each[0]].sockets[0].getsockname()[1]}" for each in targets}
+        return {each: f"127.0.0.1:{self._port(each[0])}" for each in targets}
+
+    def _port(self, task: str) -> int:
+        return self.ports.get(task) or int(self._servers[task].sockets[0].getsockname()[1])
 
     async def _serve(self, task: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections[task] += 1
@@ -283,14 +288,14 @@ def installed() -> Installation:
 
 
 @asynccontextmanager
-async def running(directory: Path, **options: Any) -> AsyncIterator[Rig]:
+async def running(directory: Path, limit_s: float = 100, **options: Any) -> AsyncIterator[Rig]:
     """Yields a rig without routes."""
     if not (shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")):
         pytest.skip("haproxy is missing (Debian: haproxy)")
     port = free_ports(2)
     rig = Rig(directory / "i", replace(HaproxyOptions((port, port + 1), find=installed), **options))
     try:
-        async with asyncio.timeout(100):
+        async with asyncio.timeout(limit_s):
             yield rig
     finally:
         await rig.close()

@@ -55,7 +55,7 @@ class RouteJudge:
         now_s = self._clock.monotonic_s()
         for service in reader.all(Service):
             for verdict in service.failing_routes:
-                route = Route(host=verdict.host, path=verdict.path, port=verdict.port)
+                route = Route(host=verdict.host, path=verdict.path, port=verdict.port, protocol=verdict.protocol)
                 inquiry = Inquiry(Conclusion(verdict.finding, verdict.finding_node_id), now_s)
                 incident = Incident(route, verdict.since_unix_ms, now_s, verdict, inquiry)
                 self._incidents.setdefault(service.id, {}).setdefault((route.host, route.path), incident)
@@ -107,7 +107,8 @@ class RouteJudge:
         incidents = self._incidents.setdefault(service.id, {})
         for key, route in _routes(service).items():
             if key not in incidents and key in results and is_bad(results[key]):
-                incidents[key] = Incident(Route(host=route.host, path=route.path, port=route.port), now_ms, now_s)
+                failing = Route(host=route.host, path=route.path, port=route.port, protocol=route.protocol)
+                incidents[key] = Incident(failing, now_ms, now_s)
         for key, incident in list(incidents.items()):
             incident.record(results.get(key, Results()), now_s)
             if incident.is_over(now_s):
@@ -157,7 +158,8 @@ class RouteJudge:
         is_first_start = desired_tasks(service) and not versions and not service.HasField("stable_revision")
         routes = _routes(service)
         for key, incident in list(incidents.items()):
-            is_gone = key not in routes or routes[key].port != incident.route.port
+            target = (incident.route.port, incident.route.protocol)
+            is_gone = key not in routes or (routes[key].port, routes[key].protocol) != target
             if is_gone or is_first_start or incident.is_superseded(versions, has_new_task=service.id in self._started):
                 del incidents[key]
 

@@ -139,6 +139,7 @@ class Incident:
             host=self.route.host,
             path=self.route.path,
             port=self.route.port,
+            protocol=self.route.protocol,
             cause=_main_cause(evidence),
             error_percent=round(evidence.error_percent / _PERCENT_STEP) * _PERCENT_STEP,
             since_unix_ms=self.since_unix_ms,
