@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 import ssl
 from collections.abc import Iterator
 from typing import Final
 
+from orch_model.ingress.proxies import proxy_problems
 from orch_model.network.addressing import port_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
@@ -29,17 +29,6 @@ def _is_certificate_bundle(pem: bytes) -> bool:
     return b"PRIVATE KEY" not in pem
 
 
-def _is_address_range(text: str) -> bool:
-    # ipaddress also accepts a netmask, and an IPv6 zone with almost any text.
-    if not re.fullmatch(r"[0-9a-fA-F:.]+(/[0-9]+)?", text):
-        return False
-    try:
-        ipaddress.ip_network(text)
-    except ValueError:
-        return False
-    return True
-
-
 def _ingress_problems(config: IngressConfig) -> Iterator[str]:
     if not re.fullmatch(rf"|{ACME_OFF}|https://[-\w.:\[\]]+(/[!-~]*)?", config.acme_directory, re.ASCII):
         yield f"the ACME directory {config.acme_directory!r} is neither an https:// URL nor {ACME_OFF}"
@@ -47,9 +36,7 @@ def _ingress_problems(config: IngressConfig) -> Iterator[str]:
         yield "the ACME server's CA must be certificates in PEM format, without a key"
     if config.acme_email and not re.fullmatch(r"[-\w.+']+@[-\w]+(\.[-\w]+)+", config.acme_email, re.ASCII):
         yield f"{config.acme_email!r} is not a valid email address"
-    for text in config.trusted_proxies:
-        if not _is_address_range(text):
-            yield f"the trusted proxy {text!r} is not an address or a range such as 192.0.2.0/24"
+    yield from proxy_problems(config)
     for text in config.constraints:
         try:
             parse(text)

@@ -1338,20 +1338,30 @@ class AssignedIngress(_message.Message):
     ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
     TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
     ACCESS_LOG_FIELD_NUMBER: _builtins.int
+    PROXY_PROTOCOL_SOURCES_FIELD_NUMBER: _builtins.int
+    TRUSTED_NETWORK_IDS_FIELD_NUMBER: _builtins.int
     acme_thumbprint: _builtins.str
     access_log: _builtins.bool
     @_builtins.property
     def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def proxy_protocol_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The trusted ranges whose connections begin with a PROXY header."""
+
+    @_builtins.property
+    def trusted_network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         acme_thumbprint: _builtins.str = ...,
         trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
         access_log: _builtins.bool = ...,
+        proxy_protocol_sources: _abc.Iterable[_builtins.str] | None = ...,
+        trusted_network_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "acme_thumbprint", b"acme_thumbprint", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "acme_thumbprint", b"acme_thumbprint", "proxy_protocol_sources", b"proxy_protocol_sources", "trusted_network_ids", b"trusted_network_ids", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1534,6 +1544,7 @@ class ServiceEndpoints(_message.Message):
     HAS_STANDBY_PORTS_FIELD_NUMBER: _builtins.int
     GUARDS_FIELD_NUMBER: _builtins.int
     ROUTE_OWNER_FIELD_NUMBER: _builtins.int
+    IS_STOPPED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     """For example "shop_web"."""
@@ -1553,6 +1564,8 @@ class ServiceEndpoints(_message.Message):
     """An ingress port is about to pass to this service, or has just left it. All nodes must reach its tasks."""
     route_owner: _builtins.str
     """Identifies the owner of `routes`."""
+    is_stopped: _builtins.bool
+    """A user has stopped the service, so requests to `routes` do not wait for a task."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
@@ -1598,10 +1611,11 @@ class ServiceEndpoints(_message.Message):
         has_standby_ports: _builtins.bool = ...,
         guards: _abc.Mapping[_builtins.str, Global___AssignedGuard] | None = ...,
         route_owner: _builtins.str = ...,
+        is_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "guards", b"guards", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "guards", b"guards", "has_standby_ports", b"has_standby_ports", "idle_after_ms", b"idle_after_ms", "ingress_network_id", b"ingress_network_id", "is_stopped", b"is_stopped", "mode", b"mode", "name", b"name", "networks", b"networks", "ports", b"ports", "previous_ports", b"previous_ports", "previous_spec_version", b"previous_spec_version", "proxy_protocol", b"proxy_protocol", "route_owner", b"route_owner", "routes", b"routes", "service_id", b"service_id", "stack_id", b"stack_id", "stack_name", b"stack_name", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -310,6 +310,29 @@ class PortRange(_message.Message):
 Global___PortRange: _TypeAlias = PortRange  # noqa: Y015
 
 @_typing.final
+class TrustedNetwork(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    id: _builtins.str
+    """The managers set it in each new entry. A later network with the same name is not trusted."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrustedNetwork: _TypeAlias = TrustedNetwork  # noqa: Y015
+
+@_typing.final
 class IngressConfig(_message.Message):
     """How the cluster serves routes."""
 
@@ -321,12 +344,17 @@ class IngressConfig(_message.Message):
     TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
     CONSTRAINTS_FIELD_NUMBER: _builtins.int
     ACCESS_LOG_FIELD_NUMBER: _builtins.int
+    PROXY_PROTOCOL_FIELD_NUMBER: _builtins.int
+    PROXY_PROTOCOL_SOURCES_FIELD_NUMBER: _builtins.int
+    TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
     acme_directory: _builtins.str
     """The ACME directory's URL, or "off". Empty for the default."""
     acme_ca_pem: _builtins.bytes
     """The roots that the directory's own certificate is checked against. Empty for those of the host."""
     acme_email: _builtins.str
     access_log: _builtins.bool
+    proxy_protocol: _builtins.bool
+    """Connections from `proxy_protocol_sources` begin with a PROXY header."""
     @_builtins.property
     def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Clients in these ranges, in CIDR notation, may say whom they forward for."""
@@ -334,6 +362,14 @@ class IngressConfig(_message.Message):
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Placement constraints for the nodes that serve routes. Empty for all nodes."""
+
+    @_builtins.property
+    def proxy_protocol_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ranges within `trusted_proxies`. Empty for all of those."""
+
+    @_builtins.property
+    def trusted_networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TrustedNetwork]:
+        """The tasks of these networks are trusted proxies too."""
 
     def __init__(
         self,
@@ -344,10 +380,13 @@ class IngressConfig(_message.Message):
         trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
         constraints: _abc.Iterable[_builtins.str] | None = ...,
         access_log: _builtins.bool = ...,
+        proxy_protocol: _builtins.bool = ...,
+        proxy_protocol_sources: _abc.Iterable[_builtins.str] | None = ...,
+        trusted_networks: _abc.Iterable[Global___TrustedNetwork] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "acme_ca_pem", b"acme_ca_pem", "acme_directory", b"acme_directory", "acme_email", b"acme_email", "constraints", b"constraints", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "acme_ca_pem", b"acme_ca_pem", "acme_directory", b"acme_directory", "acme_email", b"acme_email", "constraints", b"constraints", "proxy_protocol", b"proxy_protocol", "proxy_protocol_sources", b"proxy_protocol_sources", "trusted_networks", b"trusted_networks", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

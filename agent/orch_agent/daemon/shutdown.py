@@ -2,7 +2,8 @@
 
 1. The node closes its published ports, and those for routes, to new connections and announces that it is stopping.
    The leader removes the node's tasks from load balancing and prepares their replacements. A task in a handover keeps
-   serving until another one can take over.
+   serving until another one can take over. If a balancer checks the node's readiness, the ports for routes close only
+   once it has had time to notice.
 2. All tasks stop in parallel, using their service's stop delay, ``pre_stop`` hooks, stop signal and grace period.
 3. The node reports their final statuses and closes its session. The leader immediately marks it as down.
 
@@ -76,14 +77,16 @@ class NodeShutdown:
         # Requests that this node is forwarding to other nodes need its network for a moment longer.
         forward_until = time.monotonic() + (defaults.STOP_DELAY_MS / 1000 if self._network.is_forwarding else 0)
         self._network.close_ports()
-        self._ingress.close_ports()
+        notice_s = await self._ingress.announce_closing()
+        asyncio.get_running_loop().call_later(notice_s, self._ingress.close_ports)
+        forward_until += notice_s
         self._session.announce_stop(reason)
         await _wait_until(lambda: self._is_drain_ordered() or self._worker.is_offline, _LEADER_WAIT_S)
         if self._has_handover():
             _extend_timeout(_HANDOVER_WAIT_S)
             await _wait_until(lambda: not self._has_handover() or self._worker.is_offline, _HANDOVER_WAIT_S)
         limit_s = self._longest_stop_s(limit_s)
-        _extend_timeout(limit_s)
+        _extend_timeout(limit_s + notice_s)
         await _wait_until(self._stop_remaining, limit_s)
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
         await self._ingress.stop()

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from orch_agent.ingress import guard_rules, sticky
+from orch_agent.ingress import error_pages, front_rules, guard_rules, sticky
 from orch_agent.ingress.desired import ServerKey
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
-#: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE``. The longest key wins.
+#: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE:HSTS``. The longest key wins.
 #: `orch_agent.ingress.guards.naming` adds a last field.
 ROUTES_MAP: Final = "routes.map"
 #: The routed hosts. A wildcard does not apply to them, whatever their paths.
@@ -25,6 +25,8 @@ TRUSTED_MAP: Final = "trusted.map"
 HOLDING_MAP: Final = "holding.map"
 #: Its values. A replacement may have to wait for a draining task, so requests are then held twice as long.
 EMPTY, DRAINING = "empty", "draining"
+#: The value for a stopped service, whose requests are answered at once.
+STOPPED: Final = "stopped"
 MAPS: Final = (guard_rules.GUARDS_MAP, SETTINGS_MAP, TRUSTED_MAP, sticky.STICKY_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
@@ -109,6 +111,7 @@ core.register_action("hold", {"http-req"}, function(txn)
   local backend, service = txn:get_var("txn.route"):match("([^:]*):([^:]*)")
   local deadline = txn.f:date(0, "ms") + HOLD_MS
   while holding:lookup(backend) and txn.f:date(0, "ms") < deadline and txn.sf:stopping() == "0" do
+    if holding:lookup(backend) == "STOPPED" then return end
     if woken[backend] ~= core.now().sec then
       woken[backend] = core.now().sec
       core.log(core.debug, "wake " .. service)
@@ -122,7 +125,7 @@ core.register_action("hold", {"http-req"}, function(txn)
     end
   end
 end)
-""".replace("HOLDING_MAP", HOLDING_MAP)
+""".replace("HOLDING_MAP", HOLDING_MAP).replace("STOPPED", STOPPED)
 
 _MAIN: Final = rf"""
 global
@@ -167,17 +170,19 @@ CLIENT_ACLS
   stick-table type ipv6 size 100k expire 10s store conn_cur
   tcp-request connection track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
   tcp-request connection reject if {{ sc0_conn_cur gt CROWD }}
+  {front_rules.proxy_protocol(TRUSTED_MAP)}
 
   # After a reload, the old process cannot be updated. It passes the requests of its clients on to the new one.
   http-request set-log-level silent
   http-request allow if {{ stopping }}
   {guard_rules.ROUTE_QUESTION}
+  {front_rules.readiness(SETTINGS_MAP)}
 
   http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
   http-request set-var(txn.client) src
   http-request set-var(txn.from_proxy) bool(1) if trusted
   http-request set-var(txn.proto) str(http)
-  http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" }}
+  http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" {front_rules.BALANCED_HTTPS_PORT} }}
   http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
 if trusted {{ req.hdr(x-forwarded-proto,-1) -i http https }}
 {_FORWARDED}
@@ -193,7 +198,7 @@ unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
   acl for_localhost var(txn.host) -m reg (^|[.])localhost$
   http-request return status 403 content-type text/plain \
 string "names in .localhost answer only the node itself; use another name, or set orchd's --local-clients\n" \
-if for_localhost !local_source || for_localhost !local_client
+if for_localhost !local_source || for_localhost !local_client || for_localhost balanced
   http-request return status 403 content-type text/plain \
 string "names in .internal answer only private addresses; use another name, or set orchd's --local-clients\n" \
 if {{ var(txn.host) -m reg (^|[.])internal$ }} !local_client !private_client
@@ -210,6 +215,9 @@ unless {{ var(txn.route) -m found }}
   {guard_rules.CHECK}
   use_backend %[var(txn.route),field(1,:)] if {{ var(txn.route) -m found }}
   default_backend successor
+  # This also applies to the proxy's own responses. An entry from 0.1.0 may have another field in this place.
+  http-after-response set-header Strict-Transport-Security %[var(txn.route),field(6,:)] \
+if {{ var(txn.route),field(6,:) -m beg max-age= }} {{ var(txn.proto) -m str https }}
 
 # It only holds the table. An agent would take a further backend for that of a route.
 frontend {TIMES_TABLE} from clients
@@ -243,8 +251,7 @@ defaults route
   srvtcpka-idle 15s
   srvtcpka-intvl 5s
   srvtcpka-cnt 3
-  http-error status 503 content-type text/plain string "the service is not available; try again later\n" \
-hdr Retry-After 5 hdr Cache-Control no-store
+  http-error {error_pages.DOWN}
   acl from_proxy var(txn.from_proxy) -m found
   acl redirects var(txn.route),field(3,:) -m len 1:
   acl strips var(txn.route),field(4,:) -m len 1:
@@ -257,6 +264,8 @@ hdr Retry-After 5 hdr Cache-Control no-store
   {guard_rules.AFTER_HOLD}
   http-request set-var(txn.is_passed_on) bool(1) if {{ stopping }}
   http-request allow if {{ var(txn.is_passed_on) -m found }}
+  http-request return {error_pages.MAINTENANCE} \
+if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }}
   http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips
   http-request redirect prefix https://%[var(txn.route),field(3,:)] code 308 if redirects
   {guard_rules.TO_TASK}
@@ -304,8 +313,9 @@ def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[
     acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)
     main = main.replace("CLIENT_ACLS", "\n".join(acls))
     threads = min(len(os.sched_getaffinity(0)), _MAX_THREADS)
-    checksum = zlib.crc32((hold + guards + main).encode())
+    checksum = zlib.crc32("".join((hold, guards, main, *error_pages.FILES.values())).encode())
     return {
+        **error_pages.FILES,
         "hold.lua": hold,
         "guards.lua": guards,
         CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",

@@ -9,10 +9,11 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from orch_agent.ingress import front_rules
 from orch_agent.network.desired_state import target_port
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.ingress.syntax import is_valid_host, is_valid_path, is_wildcard, route_name
@@ -121,22 +122,37 @@ def _divide(total: int, task_ids: list[str]) -> dict[str, int]:
     return {task_id: weight for task_id, weight in shares.items() if weight}
 
 
-def settings(ingress: dispatcher.AssignedIngress) -> dict[str, str]:
+def hsts(route: Route) -> str:
+    """Returns the value of a route's Strict-Transport-Security header, or an empty string."""
+    return f"max-age={route.hsts_s}" if route.HasField("hsts_s") else ""
+
+
+def settings(ingress: dispatcher.AssignedIngress, *, is_ready: bool = False) -> dict[str, str]:
     """Returns the entries of the map of settings."""
     entries = {"access_log": "on"} if ingress.access_log else {}
+    if is_ready:
+        entries[front_rules.READY] = "on"
     if _WORD.fullmatch(ingress.acme_thumbprint):
         entries["thumbprint"] = ingress.acme_thumbprint
     return entries
 
 
-def trusted_ranges(ingress: dispatcher.AssignedIngress) -> dict[str, str]:
-    """Returns the entries of the map of trusted proxies."""
-    entries = {}
-    for text in ingress.trusted_proxies:
+def trusted_ranges(ingress: dispatcher.AssignedIngress, network_sources: Iterable[str] = ()) -> dict[str, str]:
+    """Returns the entries of the map of trusted proxies, given the addresses of the trusted networks.
+
+    Balancers come first. While one counted as an HTTP proxy, its clients could forge their addresses.
+    """
+    entries = dict.fromkeys(_ranges(ingress.proxy_protocol_sources), front_rules.BALANCER)
+    for subnet in _ranges(ingress.trusted_proxies):
+        entries.setdefault(subnet, front_rules.HTTP_PROXY)
+    return entries | dict.fromkeys(_ranges(network_sources), front_rules.NETWORK)
+
+
+def _ranges(texts: Iterable[str]) -> Iterator[str]:
+    for text in texts:
         with suppress(ValueError):
             if "%" not in text:  # any text may follow as an IPv6 zone
-                entries[str(ipaddress.ip_network(text, strict=False))] = "on"
-    return entries
+                yield str(ipaddress.ip_network(text, strict=False))
 
 
 def certificate_file(host: str, pem: bytes) -> tuple[str, str] | None:

@@ -51,6 +51,12 @@ class RouteNetwork(Protocol):
     ) -> dict[tuple[str, int], str]:
         """Replaces the (task ID, port) pairs of a service that HAProxy can connect to, and returns their addresses."""
 
+    async def reserve_sources(self, network_ids: Collection[str]) -> Collection[str]:
+        """Returns the addresses from which the tasks of these networks connect. No other network gets them."""
+
+    async def release_sources(self) -> None:
+        """Gives up the addresses that the latest `reserve_sources` has not returned."""
+
 
 @dataclass(slots=True)
 class Server:
@@ -73,6 +79,8 @@ class Backend:
     retiring: set[ServerKey] = field(default_factory=set)
     #: The tasks that stop as soon as they have no connections.
     stopping: Collection[str] = ()
+    #: Whether a user has stopped its service.
+    is_stopped: bool = False
     dead: DeadTasks = field(default_factory=DeadTasks)
     #: When the route was removed, on the monotonic clock, or None.
     removed_at_s: float | None = None
@@ -363,6 +371,7 @@ class Driver:
             servers = _servers(service_id, service, route, ports.get(backend.route, {}), addresses) if route else {}
             backend.retiring = backend.servers.keys() - servers.keys()
             backend.stopping = stopping
+            backend.is_stopped = service.is_stopped
             await self._set_backend(backend, route, servers, service)
             task_ids = {key.task_id for key in backend.servers}
             backend.dead.update(task_ids, endpoints, service, self._network.lost_nodes, time.monotonic())
@@ -405,7 +414,8 @@ class Driver:
 
     async def _hold(self, backend: Backend) -> None:
         """Makes new requests wait. Afterwards, the last server can be disabled."""
-        await self._set_entry(config.HOLDING_MAP, backend.name, config.DRAINING if backend.retiring else config.EMPTY)
+        wait = config.DRAINING if backend.retiring else config.EMPTY
+        await self._set_entry(config.HOLDING_MAP, backend.name, config.STOPPED if backend.is_stopped else wait)
         if any(server.weight for server in backend.servers.values()):
             await self.api.ask("show fd 0")  # waits for all threads, one of which may just have let a request through
 
@@ -426,7 +436,7 @@ class Driver:
         old = self._maps[config.ROUTES_MAP].get(key)
         if route is not None:
             value = f"{backend.name}:{service_id}:{route.redirect}:{path if route.strip_path else ''}"
-            value += f":{bool(route.certificate_id)}"
+            value += f":{bool(route.certificate_id)}:{desired.hsts(route)}"
             await self._set_entry(config.ROUTES_MAP, key, await self._with_guard(value, service, host))
             if old is None:
                 self._routes_of_host[host] += 1

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 from cryptography import x509
@@ -17,7 +17,7 @@ from cryptography import x509
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import HaproxyError, LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
-from orch_agent.ingress import config, desired
+from orch_agent.ingress import config, desired, front_rules
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.driver import Driver, RouteNetwork
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
@@ -27,7 +27,7 @@ from orch_model.ingress.listing import routes_digest
 from orch_model.ingress.syntax import route_name
 from orch_model.status.alarm import Alarm
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import ServiceEndpoints
+from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints
 from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
@@ -63,6 +63,7 @@ class Ingress:
         self._has_assignments = False
         self._routed: set[str] = set()
         self._changed: set[str] = set()
+        self._is_closing = False
         self._is_closed = False
         self._driver: Driver | None = None
         self._check_at_s = 0.0
@@ -129,6 +130,25 @@ class Ingress:
                 self._disconnect()
                 self._wake.set()
                 return []
+
+    async def announce_closing(self) -> float:
+        """Fails the readiness checks from now on. Returns the seconds that balancers need to notice, if any check."""
+        self._is_closing = True
+        self._wake.set()
+        with suppress(HaproxyError, OSError, ValueError):
+            async with asyncio.timeout(_CHECK_S):
+                if time.time() - await self._checked_at_unix_s() < defaults.READY_CHECK_AGE_MS / 1000:
+                    return defaults.READY_NOTICE_MS / 1000
+        return 0.0
+
+    async def _checked_at_unix_s(self) -> int:
+        """Uses a connection of its own, because a round may be waiting for the network."""
+        if (api := await self.process.connect()) is None:
+            return 0
+        with closing(api):
+            await api.do("prompt")
+            answer = await api.ask(f"get var {front_rules.CHECKED_VARIABLE}")
+        return int(answer.partition("value=<")[2].partition(">")[0] or 0)
 
     def close_ports(self) -> None:
         """Refuses new connections from now on. Established ones are still served."""
@@ -242,9 +262,10 @@ class Ingress:
         services = {key: assigned.services.get(key, ServiceEndpoints()) for key in changed}
         self._changed.clear()
         await driver.guard_routes(services.values())
-        if assigned.ingress is not None:
-            await driver.set_map(config.SETTINGS_MAP, desired.settings(assigned.ingress))
-            await driver.set_map(config.TRUSTED_MAP, desired.trusted_ranges(assigned.ingress))
+        ingress = assigned.ingress
+        if ingress is not None:
+            sources = await self._network.reserve_sources(ingress.trusted_network_ids)
+            await driver.set_map(config.TRUSTED_MAP, desired.trusted_ranges(ingress, sources))
         if assigned.certificates != self._sent:
             await self._set_certificates(driver, dict(assigned.certificates))
 
@@ -265,7 +286,11 @@ class Ingress:
             else:
                 self._served.pop(service_id, None)
         await driver.remove_unused_guards()
+        is_ready = bool(self._served) and not self._is_closing
+        await driver.set_map(config.SETTINGS_MAP, desired.settings(ingress or AssignedIngress(), is_ready=is_ready))
         driver.save()  # before any address is given up
+        if ingress is not None:
+            await self._network.release_sources()
         for service_id in list(driver.retiring):
             await driver.retire(service_id)
         return True

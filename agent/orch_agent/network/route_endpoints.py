@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 
+from orch_agent.errors import LinkRefused
 from orch_agent.network.desired_state import LocalNode, is_reachable, target_port
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_model.ingress.syntax import route_name
@@ -68,6 +70,10 @@ class RoutedTasks:
         self.changed: set[str] = set()
         #: The addresses of each service's targets. A service is missing if its targets must be sent in full.
         self.addresses: dict[str, dict[tuple[str, int], str]] = {}
+        #: The source addresses of each trusted network. Clear it to ask the network process again.
+        self.sources: dict[str, list[str]] = {}
+        #: The IDs of those networks, until the addresses of all others have been released.
+        self._sources_to_keep: list[str] | None = None
 
     def record(self, service_id: str, endpoints: list[RouteEndpoint] | None) -> None:
         """Records a service's tasks, or None if this node serves no route to it."""
@@ -126,6 +132,29 @@ class RoutedTasks:
         if not wanted and service_id not in self.endpoints:
             self.addresses.pop(service_id, None)
         return dict(known)
+
+    async def reserve_sources(self, network_ids: Collection[str]) -> list[str]:
+        """Returns the addresses from which the tasks of these networks connect, also before the node has a network.
+
+        No other network gets one of them before `release_sources`.
+
+        Raises:
+            LinkLost: the network process does not respond.
+        """
+        if self.sources.keys() != set(network_ids):
+            self._sources_to_keep = list(network_ids)
+            self.sources = {}
+            with suppress(LinkRefused):  # an older network process is about to be replaced
+                response = await self._link.call(protocol.OP_SOURCES_RESERVE, {"ids": list(network_ids)})
+                self.sources = response["sources"]
+        return [address for addresses in self.sources.values() for address in addresses]
+
+    async def release_sources(self) -> None:
+        """Gives up the addresses that the latest `reserve_sources` has not returned. Raises `LinkLost`."""
+        if self._sources_to_keep is not None:
+            with suppress(LinkRefused):
+                await self._link.call(protocol.OP_SOURCES_KEEP, {"ids": self._sources_to_keep})
+            self._sources_to_keep = None
 
     def _locate(self, service_id: str, targets: list[tuple[str, int]]) -> list[protocol.RouteTarget]:
         """Adds the network and the address of its task to each target that a route leads to."""

@@ -113,6 +113,7 @@ class NetworkSync:
             LinkLost: the link broke again. This method is called again after the next connection.
         """
         self.routes.addresses.clear()
+        self.routes.sources.clear()
         if self._has_assignments:
             async with self._send_lock:
                 self._all_dirty = True

@@ -50,7 +50,7 @@ from orch_network.dns.zone import Zone
 from orch_network.errors import Conflict, InvalidRequest, NetworkLimitExceeded, UnknownObject
 from orch_network.host.node import HostNetwork
 from orch_network.host.publishing import PortPublisher
-from orch_network.host.uplinks import free_uplink, uplink_name
+from orch_network.host.uplinks import uplink_name
 from orch_network.kernel import netns, vxlan
 from orch_network.kernel.netlink import NetlinkSocket
 from orch_network.protocol import Network, Task, TaskAddress
@@ -60,6 +60,7 @@ from orch_network.server.flows import FlowFlusher
 from orch_network.server.peers import Peers
 from orch_network.server.route_targets import RouteTargets
 from orch_network.server.services import Services
+from orch_network.server.uplink_allocator import UplinkAllocator
 from orch_network.store import DesiredStateStore
 
 _REFILL_AFTER_S = 0.05
@@ -123,6 +124,7 @@ class NetworkController:
         self.parents = ParentInterfaces()
         self.encryption = Encryption(self.namespaces, paths.encryption)
         self.routers: dict[str, Router] = {}
+        self.uplinks = UplinkAllocator(store, self.routers)
         self.cluster_subnets = ClusterSubnets(store, self.routers)
         self.peers = Peers(store, self.routers, self.encryption, self.node.overlay_filter)
         self.zones: dict[str, Zone] = {}
@@ -160,7 +162,7 @@ class NetworkController:
             raise Conflict(
                 f"network {network.name} needs IPv6, which is disabled on this node; boot it without ipv6.disable=1"
             )
-        uplink = free_uplink({router.uplink.index for router in self.routers.values()})
+        uplink = self.uplinks.choose(network.id)
         self._release_vni(network)
         self.store.save(KIND_NETWORK, network.id, StoredNetwork(network, uplink.index))
         router = self.create_router(network, uplink)

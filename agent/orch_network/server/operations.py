@@ -73,6 +73,20 @@ class _NetworkRemove(Operation, frozen=True):
         controller.network_remove(self.id)
 
 
+class _SourcesReserve(Operation, frozen=True):
+    ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_NETWORKS)]
+
+    def perform(self, controller: NetworkController) -> Result:
+        return Result({"sources": {each: controller.uplinks.reserve(each) for each in self.ids}})
+
+
+class _SourcesKeep(Operation, frozen=True):
+    ids: Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_NETWORKS)]
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.uplinks.retain(self.ids)
+
+
 class _SubnetsSet(Operation, frozen=True):
     subnets: SubnetTexts
 
@@ -303,6 +317,8 @@ OPERATIONS: Final[Mapping[str, type[Operation]]] = {
     protocol.OP_FORWARDING_SET: _ForwardingSet,
     protocol.OP_HAPROXY: _Haproxy,
     protocol.OP_KEY: _Key,
+    protocol.OP_SOURCES_RESERVE: _SourcesReserve,
+    protocol.OP_SOURCES_KEEP: _SourcesKeep,
     protocol.OP_DIGEST: _Digest,
     protocol.OP_STATUS: _Status,
     protocol.OP_STATS: _Stats,

@@ -9,6 +9,7 @@ from typing import Final
 
 from orch_model.ingress.listing import ServiceRoute, service_routes
 from orch_model.ingress.nodes import is_ingress_node
+from orch_model.ingress.proxies import proxy_names
 from orch_model.status.problem import ClusterProblem, Severity, duration, expiry
 from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
@@ -24,7 +25,7 @@ _WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
 def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
     """Returns the problems of certificates and ingress nodes. Without routes there are none."""
     routes = service_routes(snapshot.services.values())
-    found = list(_node_problems(snapshot, routes)) if routes else []
+    found = [*_node_problems(snapshot, routes), *_proxy_problems(snapshot)] if routes else []
     first_keys: dict[str, str] = {}
     by_service_and_host = {(each.service.id, each.route.host): each for each in routes}
     for route in by_service_and_host.values():
@@ -59,6 +60,21 @@ def _of_service(snapshot: Snapshot, service: Service, finding: Finding) -> Clust
         caused_by=finding.caused_by,
         stack=snapshot.stack_name(service),
     )
+
+
+def _proxy_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    if removed := snapshot.info.removed_trusted_networks:
+        names = ",".join(proxy_names(snapshot.info.cluster.spec.ingress))
+        yield ClusterProblem(
+            "cluster/proxies",
+            _WARNING,
+            "cluster",
+            "cluster",
+            f"no longer trusts the network {', '.join(removed)}",
+            "it was removed, and a new network with its name is not trusted",
+            "Set the trusted proxies again. Leave the network out, unless it exists again.",
+            f"orch cluster update --trusted-proxies {quote(names)}",
+        )
 
 
 def _node_problems(snapshot: Snapshot, routes: list[ServiceRoute]) -> Iterator[ClusterProblem]:

@@ -213,6 +213,9 @@ class ClusterApi:
             response.tolerates = 0
         if not current_call().caller.team:
             response.uncopied_images.extend(self._image_copies.uncopied()[:_UNCOPIED_IMAGES])
+            for trusted in response.cluster.spec.ingress.trusted_networks:
+                if self._store.get(Network, trusted.id) is None:
+                    response.removed_trusted_networks.append(trusted.name)
         response.warnings.extend(self._warnings(response))
         return response
 

@@ -15,6 +15,7 @@ from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.admission.network_drivers import check_data_path_port
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.privileges import audit_grants, describe_grants
+from orch_manager.admission.proxies import admit_proxies
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.routes import RequestContext
@@ -452,6 +453,8 @@ class ObjectApi:
             item.spec.annotations.CopyFrom(spec.annotations)
         else:
             item.spec.CopyFrom(spec)
+        if isinstance(item, Cluster):
+            admit_proxies(transaction, item.spec.ingress, what)
         check_backups(transaction, [item], what)
         self._membership.assign(transaction, item, what)
         transaction.update(item)

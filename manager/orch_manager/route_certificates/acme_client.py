@@ -11,9 +11,10 @@ import tempfile
 import threading
 import time
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import asdict
 from email.utils import parsedate_to_datetime
+from http.client import HTTPConnection, HTTPException
 from typing import Any, Final
 
 import requests
@@ -84,27 +85,30 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
 
     waiting = deque(order.nodes)
 
-    def ask(session: requests.Session, node: str) -> bool:
-        url, headers = f"http://{node}/.well-known/acme-challenge/{token}", {"Host": order.host}
-        with (
-            suppress(OSError),
-            session.get(url, headers=headers, timeout=2, stream=True, allow_redirects=False) as response,
-        ):
-            return next(response.iter_content(len(expected)), b"") == expected
-        return False
+    def ask(node: str, preamble: bytes = b"") -> bool:
+        try:
+            with closing(HTTPConnection(node, timeout=2)) as connection:
+                connection.send(preamble)
+                connection.request("GET", f"/.well-known/acme-challenge/{token}", headers={"Host": order.host})
+                with connection.getresponse() as response:
+                    return response.read(len(expected)) == expected
+        except ConnectionResetError:
+            # A node hangs up if the leader's address is in a range from which it expects the PROXY protocol.
+            return not preamble and ask(node, b"PROXY UNKNOWN\r\n")
+        except (OSError, HTTPException):
+            return False
 
     def ask_in_turn() -> None:
-        with requests.Session() as session, suppress(IndexError):  # no node is left
-            session.trust_env = False  # no proxy
+        with suppress(IndexError):  # no node is left
             while time.monotonic() < deadline_s:
                 node = waiting.popleft()
-                if ask(session, node):
+                if ask(node):
                     answered.set()
                 else:
                     waiting.append(node)
                     time.sleep(_POLL_S)
 
-    # No timeout of Requests ends an answer that keeps dripping, so such a thread is left behind.
+    # No timeout of a socket ends an answer that keeps dripping, so such a thread is left behind.
     threads = [threading.Thread(target=ask_in_turn, daemon=True) for _ in order.nodes[:_TRIALS_AT_ONCE]]
     for thread in threads:
         thread.start()

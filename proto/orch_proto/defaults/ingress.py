@@ -140,6 +140,12 @@ PROXY_BACKENDS: Final = _group.add(
 PROXY_START_MS: Final = _group.add(
     "time for the proxy to start or reload", 30_000, "ms", "limit", "one that does not answer is started afresh"
 )
+READY_NOTICE_MS: Final = _group.add(
+    "time for which a stopping node serves routes while not ready", 10_000, "ms", "default", "a few health checks"
+)
+READY_CHECK_AGE_MS: Final = _group.add(
+    "age of the last readiness check for which it does so", 60_000, "ms", "default", "otherwise nobody would notice"
+)
 PROXY_SILENCE_MS: Final = _group.add(
     "silence of the proxy that is a problem", 15_000, "ms", "default", "a start or a reload takes less"
 )

@@ -180,6 +180,13 @@ class Rig:
     def _port(self, task: str) -> int:
         return self.ports.get(task) or int(self._servers[task].sockets[0].getsockname()[1])
 
+    async def reserve_sources(self, network_ids: Collection[str]) -> Collection[str]:
+        """See `RouteNetwork`. A network's ID is its address."""
+        return network_ids
+
+    async def release_sources(self) -> None:
+        """See `RouteNetwork`."""
+
     async def _serve(self, task: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections[task] += 1
         self._writers.append(writer)

@@ -18,6 +18,7 @@ from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import print_json
 from orch_docker.info import info_document, manager_fields
 from orch_docker.nodes import engine_version
+from orch_model.ingress.proxies import proxy_names, proxy_protocol_sources
 from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ClusterSpec, IngressConfig, NetworkDefaults
 
@@ -174,7 +175,8 @@ def _ingress_lines(config: IngressConfig) -> list[tuple[str, str]]:
         ("ACME server", config.acme_directory),
         ("ACME CA", "set with --acme-ca" if config.acme_ca_pem else ""),
         ("ACME email", config.acme_email),
-        ("Proxies", f"{', '.join(config.trusted_proxies)} (trusted)" if config.trusted_proxies else ""),
+        ("Proxies", f"{', '.join(proxy_names(config))} (trusted)" if proxy_names(config) else ""),
+        ("PROXY from", ", ".join(proxy_protocol_sources(config))),
         ("Ingress nodes", ", ".join(config.constraints)),
         ("Access log", "access.log in the state directory of each ingress node" if config.access_log else ""),
     )

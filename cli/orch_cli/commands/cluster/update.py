@@ -7,11 +7,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, UsageError, path_errors
+from orch_cli.errors import EXIT_OK, UsageError, path_errors, warn
 from orch_cli.handler import CommandHandler
+from orch_model.ingress.proxies import NETWORK_PREFIX, within
 from orch_model.labels import UPGRADE_REVIEWED_LABEL
-from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
+from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, TrustedNetwork
 from orch_support.units import parse_duration_ms
+
+_ALL: Final = "all"
+_TUNNEL_NOTE: Final = (
+    'A tunnel client on a trusted network connects to http://node, given extra_hosts: ["node:host-gateway"].\n'
+    "It must run on an ingress node, and have no other network that is not internal."
+)
 
 
 def _duration_ms(text: str) -> int:
@@ -66,7 +73,18 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         "--trusted-proxies",
         action="append",
         metavar="CIDR[,CIDR]",
-        help="proxies in front of the cluster, whose X-Forwarded-For is kept; replaces the list (default: none)",
+        help="proxies in front of the cluster, whose X-Forwarded-For is kept; network:NAME stands for the tasks "
+        "of a network; replaces the list (default: none)",
+    )
+    routes.add_argument(
+        "--proxy-protocol",
+        nargs="?",
+        const=_ALL,
+        metavar="CIDR[,CIDR]",
+        help="expect a PROXY header from all trusted addresses, or only from these (default: from none)",
+    )
+    routes.add_argument(
+        "--no-proxy-protocol", action="store_const", const="", dest="proxy_protocol", help="expect no PROXY header"
     )
     routes.add_argument(
         "--ingress-constraint",
@@ -81,16 +99,30 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _proxy_settings(arguments: argparse.Namespace) -> dict[str, Any]:
+    settings: dict[str, Any] = {}
+    if arguments.trusted_proxies is not None:
+        words = dict.fromkeys(" ".join(arguments.trusted_proxies).replace(",", " ").split())
+        networks = [word for word in words if word.startswith(NETWORK_PREFIX)]
+        settings["trusted_proxies"] = [word for word in words if word not in networks]
+        settings["trusted_networks"] = [TrustedNetwork(name=word.removeprefix(NETWORK_PREFIX)) for word in networks]
+    if arguments.proxy_protocol is not None:
+        sources = arguments.proxy_protocol.replace(",", " ").split()
+        settings["proxy_protocol"] = bool(sources)
+        settings["proxy_protocol_sources"] = [] if sources == [_ALL] else sources
+    return settings
+
+
 def _ingress_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     """Returns the fields of `IngressConfig` that the command sets."""
-    proxies, constraints = arguments.trusted_proxies, arguments.ingress_constraint
+    constraints = arguments.ingress_constraint
     with path_errors("read the ACME server's CA"):
         ca_pem = Path(arguments.acme_ca).read_bytes() if arguments.acme_ca else b""
     settings = {
         "acme_directory": arguments.acme_directory,
         "acme_ca_pem": None if arguments.acme_ca is None else ca_pem,
         "acme_email": arguments.acme_email,
-        "trusted_proxies": None if proxies is None else " ".join(proxies).replace(",", " ").split(),
+        **_proxy_settings(arguments),
         "constraints": None if constraints is None else [text for text in constraints if text],
         "access_log": arguments.access_log,
     }
@@ -129,7 +161,16 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         await cluster.cluster.edit(edit)
-    print("Cluster updated.")
+        print("Cluster updated.")
+        if ranges := ingress.get("trusted_proxies"):
+            addresses = [node.status.address for node in await cluster.nodes.list()]
+            if trusted := next(within(addresses, ranges), None):
+                warn(
+                    f"the trusted proxies include the node at {trusted}, so its tasks can forge a client's address; "
+                    "name only the addresses of the proxies"
+                )
+    if ingress.get("trusted_networks"):
+        print(_TUNNEL_NOTE)
     return EXIT_OK
 
 

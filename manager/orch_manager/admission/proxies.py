@@ -1,0 +1,43 @@
+"""Admits a change of the trusted proxies."""
+
+from __future__ import annotations
+
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.compatibility import GUARDS_PROTOCOL_VERSION, UPGRADE_ADVICE, is_older_than
+from orch_model.ingress.nodes import is_ingress_node
+from orch_model.network.features import DIRECT_DRIVERS
+from orch_proto.objects_pb2 import Network, Node
+from orch_proto.specs_pb2 import IngressConfig
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+
+def admit_proxies(reader: StoreReader, config: IngressConfig, what: str) -> None:
+    """Binds the newly named networks in `config` to their IDs, and refuses what the ingress nodes cannot do."""
+    before = cluster_of(reader).spec.ingress
+    new = [each for each in config.trusted_networks if each not in before.trusted_networks]
+    for entry in new:
+        entry.id = _trustable_network(reader, entry.name, what).id
+    if new or (config.proxy_protocol and not before.proxy_protocol):
+        for node in reader.all(Node):
+            if is_ingress_node(node, config) and is_older_than(node.description.engine, GUARDS_PROTOCOL_VERSION):
+                why = f"{node.description.hostname} is too old for the PROXY protocol and for trusted networks"
+                raise FailedPrecondition(what, why, UPGRADE_ADVICE)
+
+
+def _trustable_network(reader: StoreReader, name: str, what: str) -> Network:
+    found = reader.find(Network, name=name)
+    if not found:
+        raise InvalidArgument(what, f"there is no network {name!r}", "create it first, or see orch network ls")
+    network = found[0]
+    if network.team:
+        why = "it belongs to a team, which could then forge addresses for all hosts"
+    elif network.spec.ingress:
+        why = "any service can join it by publishing a port"
+    elif network.spec.internal:
+        why = "it is internal, so its tasks cannot reach the proxy"
+    elif network.spec.driver in DIRECT_DRIVERS:
+        why = "its tasks connect from addresses in the LAN"
+    else:
+        return network
+    advice = "give the tunnel a network of its own, with orch network create"
+    raise InvalidArgument(what, f"the network {name} cannot be trusted: {why}", advice)
