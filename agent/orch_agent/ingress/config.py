@@ -58,6 +58,7 @@ ACCESS_FIELDS: Final = {
 _MAX_THREADS: Final = 8
 _TO_SUCCESSOR: Final = f'"unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0'
 _SUCCESSOR_SERVER: Final = f"server {SUCCESSOR} {_TO_SUCCESSOR}"
+_IS_GRPC: Final = "{ req.hdr(content-type) -m beg application/grpc }"
 #: The longest chain of trusted proxies.
 _HOPS: Final = 4
 _FORWARDED: Final = "".join(
@@ -232,7 +233,7 @@ backend successor from relay
   {_SUCCESSOR_SERVER}
   # HTTP/1.1 cannot carry a gRPC response that has only a status.
   server grpc {_TO_SUCCESSOR} proto h2 weight 0
-  use-server grpc if {{ req.hdr(content-type) -m beg application/grpc }}
+  use-server grpc if {_IS_GRPC}
   # It has nothing to do with this backend, but each section can have only one.
   stick-table type string len 128 size 50k expire 1m store conn_cur
 
@@ -262,6 +263,11 @@ defaults route
   http-request lua.hold if {{ var(txn.hold) -m str {DRAINING} }}
   http-request lua.hold if {{ var(txn.hold) -m found }}
   {guard_rules.AFTER_HOLD}
+  # The request of a gRPC stream stays open, and newer versions take its silence for an upload that has stalled.
+  # In the frontend, this rule would have no effect.
+.if version_atleast(2.9)
+  http-request set-timeout client 1h if {_IS_GRPC}
+.endif
   http-request set-var(txn.is_passed_on) bool(1) if {{ stopping }}
   http-request allow if {{ var(txn.is_passed_on) -m found }}
   http-request return {error_pages.MAINTENANCE} \

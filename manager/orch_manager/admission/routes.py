@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from orch_manager.admission.route_nodes import check_route_nodes
+from orch_manager.admission.route_nodes import check_route_nodes, old_node_warnings
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
@@ -83,6 +83,7 @@ def admit_routes(
             warnings += (f"{route_name(route)} is no longer routed: that version does not have it" for route in lost)
     if request.team:
         _check_totals(reader, writes, request, what)
+    warnings += old_node_warnings(reader, (spec for spec, _ in writes))
     return warnings + check_route_nodes(reader, writes, request.pruned, what)
 
 

@@ -295,14 +295,14 @@ def installed() -> Installation:
 
 
 @asynccontextmanager
-async def running(directory: Path, limit_s: float = 100, **options: Any) -> AsyncIterator[Rig]:
+async def running(directory: Path, **options: Any) -> AsyncIterator[Rig]:
     """Yields a rig without routes."""
     if not (shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")):
         pytest.skip("haproxy is missing (Debian: haproxy)")
     port = free_ports(2)
     rig = Rig(directory / "i", replace(HaproxyOptions((port, port + 1), find=installed), **options))
     try:
-        async with asyncio.timeout(limit_s):
+        async with asyncio.timeout(100):
             yield rig
     finally:
         await rig.close()

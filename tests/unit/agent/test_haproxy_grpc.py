@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
+from orch_agent.ingress import config
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.hanging import HangDetector
 from orch_agent.ingress.reports import Sample
@@ -18,7 +19,7 @@ from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, ROUTE_PROTOCOL_UNSPECIFIED
 from polling import until
-from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, route, running, with_rig
+from unit.agent.haproxy_rig import SHOP, UPGRADE, Rig, route, with_rig
 
 H2C = route("shop.test", protocol=ROUTE_PROTOCOL_H2C)
 
@@ -164,20 +165,19 @@ async def test_http_1_where_it_is_needed(rig: Rig) -> None:
     assert (await rig.ask("shop.test/", UPGRADE)).status == 101
 
 
-@pytest.mark.long
-@pytest.mark.timeout(300)
-def test_streams_outlast_the_timeout_for_clients(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """A stream may be silent for more than two minutes, before its first message and after it."""
-
-    async def scenario() -> None:
-        async with running(tmp_path_factory.mktemp("h"), limit_s=200) as rig, connected(rig) as channel:
+@pytest.mark.promise
+@with_rig()
+async def test_streams_outlast_the_timeout_for_clients(rig: Rig) -> None:
+    """A stream may be silent before its first message and after it."""
+    assert "timeout client 2m" in config._MAIN
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(config, "_MAIN", config._MAIN.replace("timeout client 2m", "timeout client 2s"))
+        await rig.restart_agent()
+        async with connected(rig) as channel:
             begun, waiting = (channel.stream_stream("/test/Echo")() for _ in range(2))
             assert await exchange(begun) == b"a!"
-            await asyncio.sleep(130)
-            assert (begun.done(), waiting.done()) == (False, False)
+            await asyncio.sleep(3)
             assert await exchange(begun) == await exchange(waiting) == b"a!"
-
-    asyncio.run(scenario())
 
 
 def test_silent_streams_are_a_hang_only_if_a_client_gives_up() -> None:
