@@ -26,6 +26,7 @@ from cluster.node_registry import busybox_image
 from cluster.old_release import OLD_VERSION, OldHosts
 from cluster.playground_driver import Playground, Result, is_up, on_node, task_processes, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
+from cluster.strangers import knocking, status_of
 from cluster.web_clients import Site
 from orch_agent.daemon.upgrade import network_process_ids
 from orch_model.compatibility import SCHEMA_VERSION
@@ -38,7 +39,7 @@ from process_state import in_network_namespace
 from unit.images.registries import DOCKER_REGISTRY, USER, RealRegistry
 
 MANAGERS, WORKER = {1, 2, 3}, 4
-HOST = "app.internal"
+HOST, GUARDED_HOST = "app.internal", "guarded.internal"
 STACK = """
 services:
   web:
@@ -408,6 +409,30 @@ def check_old_worker(playground: Playground, hosts: OldHosts) -> None:
         assert f"runs {VERSION}, which is newer" in hosts.upgrade().stderr
 
 
+def check_guard_with_old_worker(playground: Playground) -> None:
+    """The old worker would ignore a guard, so it loses the route. New nodes still reach the task that it runs."""
+    sites = [Site(GUARDED_HOST, str(node.address), playground.folder / "root.pem") for node in playground.nodes]
+
+    def deploy(**guard: object) -> Result:
+        web = {
+            "image": "test:1",
+            "command": ["sh", "-c", "echo hello | tee /index.html > /open; httpd -f -h /"],
+            "stop_signal": "KILL",
+            "deploy": {"placement": {"constraints": ["node.role == worker"]}},
+            "x-orch": {"stop_delay": "0s", "routes": [{"host": GUARDED_HOST, "port": 80, **guard}]},
+        }
+        return playground.deploy("guarded", json.dumps({"services": {"web": web}}))
+
+    deploy(hsts=True)
+    wait_for(lambda: {*map(status_of, sites)} == {200}, "the open host on all nodes")
+    assert "too old for guards" in deploy(allow=["192.0.2.0/24"], public=["/open"]).stderr
+    with knocking(sites) as knocks:
+        knocks.wait_for(403, sites[:-1])
+        assert status_of(sites[0], "/open") == 200
+        assert f"does not answer on {playground.nodes[-1].hostname}" in playground.orch("status", ok=False).stdout
+        playground.orch("stack", "rm", "guarded")
+
+
 def check_old_containers(playground: Playground) -> None:
     """Containers that the old release has started keep their DNS, logs, exec and exit codes."""
     web = playground.running("app_web")
@@ -468,6 +493,7 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str, monkeypatch
             check_new_leader(playground, hosts, old)
 
             assert "no space left" in hosts.upgrade(fail_on=f"node-{WORKER}").stderr
+            check_guard_with_old_worker(playground)
             check_old_worker(playground, hosts)
 
             for service in (

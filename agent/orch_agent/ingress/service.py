@@ -27,7 +27,7 @@ from orch_model.ingress.listing import routes_digest
 from orch_model.ingress.syntax import route_name
 from orch_model.status.alarm import Alarm
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import AssignedIngress, ServiceEndpoints
+from orch_proto.dispatcher_pb2 import AssignedGuard, AssignedIngress, ServiceEndpoints
 from orch_proto.node_pb2 import RoutesServedCall
 from orch_proto.objects_pb2 import HostCertificate
 from orch_proto.types_pb2 import Route
@@ -56,6 +56,7 @@ class Ingress:
         self.observers = Observers()
         #: The routes that HAProxy has, by service, and its certificates, by host.
         self._served: dict[str, list[Route]] = {}
+        self._served_guards: dict[str, dict[str, AssignedGuard]] = {}
         self._certificates: dict[str, HostCertificate] = {}
         #: The certificates that were sent to it, including refused ones. None until the first are.
         self._sent: dict[str, HostCertificate] | None = None
@@ -94,15 +95,18 @@ class Ingress:
         return self._driver is not None
 
     def serves(self, call: RoutesServedCall) -> bool:
-        """Returns whether HAProxy has the routes and certificates that a client waits for."""
+        """Returns whether HAProxy has the routes, guards and certificates that a client waits for."""
 
         def expiry_unix_ms(host: str) -> int:
             if (found := self._certificates.get(host)) is None:
                 return 0
             return int(x509.load_pem_x509_certificate(found.pem).not_valid_after_utc.timestamp()) * 1000
 
-        routes = (route for key in set(call.service_ids) for route in self._served.get(key, ()))
-        return routes_digest(routes, expiry_unix_ms) == call.digest
+        service_ids = self._served.keys() & call.service_ids
+        routes = [route for key in service_ids for route in self._served[key]]
+        guards = [self._served_guards[key] for key in service_ids]
+        of_old_client = routes_digest(routes, expiry_unix_ms, None)
+        return call.digest in (routes_digest(routes, expiry_unix_ms, guards), of_old_client)
 
     async def apply(self, service_ids: Iterable[str]) -> None:
         """Applies the assignments, of which these services have changed. Waits up to `PROXY_CONFIRM_MS` for that."""
@@ -283,8 +287,10 @@ class Ingress:
             is_complete = await driver.set_service(service_id, routes, service)
             if is_complete and routes:
                 self._served[service_id] = list(routes.values())
+                self._served_guards[service_id] = dict(service.guards)
             else:
                 self._served.pop(service_id, None)
+                self._served_guards.pop(service_id, None)
         await driver.remove_unused_guards()
         is_ready = bool(self._served) and not self._is_closing
         await driver.set_map(config.SETTINGS_MAP, desired.settings(ingress or AssignedIngress(), is_ready=is_ready))
@@ -363,7 +369,7 @@ class Ingress:
     async def _terminate(self) -> None:
         self._disconnect()
         self._counted_pid = ""
-        self._served = {}
+        self._served, self._served_guards = {}, {}
         self._certificates = {}
         await self.process.terminate()
         while self._changed:

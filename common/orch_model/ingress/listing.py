@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import copy
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from orch_model.ingress.entrances import held_routes, served_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.syntax import route_name
+from orch_proto.dispatcher_pb2 import AssignedGuard
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, FailingRoute, Service
 from orch_proto.types_pb2 import Guard, Route
 
@@ -98,13 +99,26 @@ def service_routes(services: Iterable[Service]) -> list[ServiceRoute]:
     return sorted(found, key=lambda each: (each.route.host, each.route.path))
 
 
-def routes_digest(routes: Iterable[Route], expiry_unix_ms: Callable[[str], int]) -> str:
+def routes_digest(
+    routes: Iterable[Route], expiry_unix_ms: Callable[[str], int], guards: Iterable[Mapping[str, AssignedGuard]] | None
+) -> str:
     """Returns a digest of routes in any order, with which a client asks whether a node serves what it has read.
 
-    A host's certificate is identified by its expiry, or 0 without one.
+    Args:
+        routes: those of some services.
+        expiry_unix_ms: identifies a host's certificate, or returns 0 without one.
+        guards: those of each service, by host. None gives the digest of 0.1.0, which knows no guards and fewer options.
     """
-    lines = (
-        f"{each.host}{each.path} {each.port} {each.strip_path} {each.redirect} {expiry_unix_ms(each.host) // 1000}"
-        for each in routes
-    )
+    lines = []
+    for each in routes:
+        line = f"{route_name(each)} {each.port} {each.strip_path} {each.redirect} {expiry_unix_ms(each.host) // 1000}"
+        if guards is not None:
+            line += f" {each.sticky} {each.protocol} {each.HasField('hsts_s')} {each.hsts_s}"
+        lines.append(line)
+    for of_service in guards or ():
+        # The salt stands for the passwords. With their digests, a caller could test guesses.
+        lines += (
+            " ".join([host, guard.password_salt, guard.login, guard.login_owner, *guard.allow, *guard.public])
+            for host, guard in of_service.items()
+        )
     return hashlib.sha256("\n".join(sorted(lines)).encode()).hexdigest()

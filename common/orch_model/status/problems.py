@@ -10,6 +10,7 @@ from typing import Final, get_args
 from orch_model.nodes import node_problems
 from orch_model.services.releases import version_has_run
 from orch_model.status.backup_problems import BROKEN_TARGET, backup_problems
+from orch_model.status.guard_problems import guard_problems
 from orch_model.status.problem import (
     ClusterProblem,
     ProblemKind,
@@ -92,6 +93,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *_certificates(snapshot, nodes),
         *services,
         *route_problems(snapshot),
+        *guard_problems(snapshot),
         *request_problems(snapshot, [*services, *shortages, *nodes.values()]),
         *_deploys(snapshot, services),
         *_faults(snapshot),

@@ -247,7 +247,9 @@ class SessionRegistry:
                 raise
             unwritten = description, address
         session_id = self.ids.new()
-        assignments = NodeAssignments(node_id, self.store, self.distributor.feed, session_id[-8:], self._leadership_id)
+        assignments = NodeAssignments(
+            node_id, self.store, self.distributor.feed, session_id[-8:], self._leadership_id, description=description
+        )
         session = AgentSession(session_id, node_id, assignments)
         session.unwritten = unwritten
         session.origin = origin

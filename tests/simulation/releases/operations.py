@@ -53,6 +53,7 @@ class Operation(Data):
 
     async def deploy(self, world: World, file: File) -> Result:
         deployment = await world.api.stacks.deploy(load(world.shape, file), prune=True)
+        world.declared = file
         return await self.follow(world, replace(file, is_mixed=False), deployment)
 
     async def follow(self, world: World, file: File, deployment: orch.Deployment) -> Result:
@@ -94,6 +95,7 @@ class Deploy(Operation):
 
     async def _atomically(self, world: World, file: File) -> Result:
         deployment = await world.api.stacks.deploy(load(world.shape, file), prune=True, atomic_timeout_s=TIMEOUT_S)
+        world.declared = file
         world.file = world.versions[deployment.version] = file
         if self.unattended:
             await ChangeLeader().run(world)

@@ -187,6 +187,14 @@ def keeps_serving(story: Story) -> Iterator[str]:
             yield f"the scheduled job ran {runs} times"
 
 
+def stays_guarded(story: Story) -> Iterator[str]:
+    """The guard of the last deploy holds, whatever has become of its release. Only a rollback may add another."""
+    declared = story.world.declared.allowed
+    has_just_opened = story.last.did(ops.Deploy) and story.last.result.status == "done" and story.last.file.is_good
+    if story.shape.guard and (declared or has_just_opened) and story.now.allowed - {declared}:
+        yield f"the route allows {sorted(story.now.allowed)} instead of {declared}"
+
+
 def success_means_done(story: Story) -> Iterator[str]:
     """After exit status 0, the tasks, ports and routes are those that were asked for."""
     step, now, file = story.last, story.now, story.last.file
@@ -329,6 +337,7 @@ def data_stays(story: Story) -> Iterator[str]:
 
 
 INVARIANTS = (
+    stays_guarded,
     data_stays,
     rollback_restores,
     keeps_serving,

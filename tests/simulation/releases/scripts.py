@@ -345,4 +345,12 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="crashes", rename=True),
         Maintain(),
     ),
+    "guard-outlasts-its-release": (
+        Shape(failure_action="rollback", route=True, guard=True, pod=True),
+        Deploy(),
+        Deploy(program="crashes"),
+        Deploy(program="crashes", rename=True, atomic=True),
+        Maintain(),
+        RollBackStack(to=1),
+    ),
 }

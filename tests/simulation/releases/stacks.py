@@ -39,6 +39,8 @@ class Shape(Data):
     #: The monitor period is longer than the default one.
     long_monitor: bool = True
     route: bool = False
+    #: The route has the guard of `File.allowed`.
+    guard: bool = False
     port: bool = False
     canary: bool = False
     autoscale: bool = False
@@ -73,6 +75,11 @@ class File(Data):
     is_mixed: bool = False
 
     @property
+    def allowed(self) -> tuple[str, ...]:
+        """Who may enter. Each release changes it, and every third one opens the site."""
+        return () if self.release % 3 == 1 else (f"10.{self.release}.0.0/16",)
+
+    @property
     def is_good(self) -> bool:
         return self.program == "good" and self.migration == "completes" and not self.is_mixed
 
@@ -93,6 +100,7 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
         deploy["placement"]["constraints"] = [f"node.id == {file.node}"]
     if file.program == "unplaceable":
         deploy["placement"]["constraints"] = ["node.labels.disk == ssd"]
+    guard = {"allow": file.allowed} if shape.guard and file.allowed else {}
     options = [
         (shape.health_check, site, "healthcheck", {"test": ["CMD", "true"], "interval": "1s"}),
         (shape.port, site, "ports", [f"{PUBLISHED_PORT}:{file.port}"]),
@@ -104,7 +112,7 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
             "depends_on",
             {"migrate": {"condition": "service_completed_successfully"}},
         ),
-        (shape.route, extensions, "routes", [{"host": HOST, "port": file.port}]),
+        (shape.route, extensions, "routes", [{"host": HOST, "port": file.port, **guard}]),
         (shape.canary, extensions, "canary", {"replicas": 1}),
         (shape.autoscale, extensions, "autoscale", {"min": shape.replicas, "max": 4, "requests": 20}),
         (shape.idle, extensions, "idle_after", f"{IDLE_S}s"),

@@ -41,6 +41,8 @@ class View:
     #: The outcomes that `orch stack history` prints, by version.
     history: dict[int, str] = field(default_factory=dict)
     problems: list[ClusterProblem] = field(default_factory=list)
+    #: Whom the nodes let use the route. An empty entry stands for everyone.
+    allowed: frozenset[tuple[str, ...]] = frozenset()
 
     def of(self, role: str) -> list[Process]:
         return [each for each in self.processes if each.role == role]
@@ -62,6 +64,8 @@ class World(Cluster):
         #: The file that was last deployed or restored, and the file of each version.
         self.file = File(release=0)
         self.versions: dict[int, File] = {}
+        #: The file that was last deployed. No rollback changes it.
+        self.declared = self.file
         self.drained: set[str] = set()
         self.removed: set[str] = set()
         #: The volumes whose data was on a removed node, and that the user has not given up.
@@ -119,6 +123,7 @@ class World(Cluster):
         nodes = [node for node in self.nodes if node.connected]
         reached = [(each.entrance, self._listener(each)) for node in nodes for each in node.backends()]
         sites = [(entrance, each) for entrance, each in reached if each and each.role == "site"]
+        routed = [service for node in nodes for service in node.services if service.routes]
         return View(
             list(self.processes.values()),
             frozenset(entrance for entrance, each in sites if each.program == "good"),
@@ -126,6 +131,7 @@ class World(Cluster):
             any(service.proxy_protocol for node in nodes for service in node.services),
             await self.history(),
             await self.api.cluster.status("shop"),
+            frozenset(tuple(each.guards[HOST].allow) if HOST in each.guards else () for each in routed),
         )
 
     def _listener(self, backend: Backend) -> Process | None:

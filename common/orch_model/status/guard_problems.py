@@ -1,0 +1,57 @@
+"""Finds the guards that admit nobody, because their login service cannot answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from orch_model.ingress.entrances import served_routes
+from orch_model.ingress.guards import login_host, login_service, may_decide_for, owner_key, owner_name, owner_team
+from orch_model.ingress.syntax import wildcard_of
+from orch_model.services.modes import is_stopped, start_command
+from orch_model.services.task_counts import count_tasks
+from orch_model.status.problem import ClusterProblem
+from orch_model.status.route_problems import problem_of_service
+from orch_model.status.service_wording import Finding
+from orch_model.status.snapshot import Snapshot
+from orch_proto.objects_pb2 import HostGuard, Service
+
+
+def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields one problem for each such host."""
+    if not any(service.guards for service in snapshot.services.values()):
+        return
+    by_host: dict[str, list[Service]] = {}
+    for service in sorted(snapshot.services.values(), key=lambda each: each.spec.annotations.name):
+        for host in {route.host for route in served_routes(service)}:
+            by_host.setdefault(host, []).append(service)
+    for host, services in by_host.items():
+        guarded = next((each for each in services if host in each.guards and not is_stopped(each)), None)
+        if guarded is None or not (name := login_host(guarded.guards[host].guard)):
+            continue
+        candidates = [*by_host.get(name, ()), *by_host.get(wildcard_of(name), ())]
+        if trouble := _login_trouble(snapshot, guarded, guarded.guards[host], candidates):
+            yield problem_of_service(snapshot, guarded, Finding(f"login/{host}", f"admits nobody to {host}", *trouble))
+
+
+def _login_trouble(
+    snapshot: Snapshot, guarded: Service, stored: HostGuard, candidates: Sequence[Service]
+) -> tuple[str, str] | None:
+    """Returns the cause and the advice."""
+    subject = f"its login {stored.guard.login}"
+    found = login_service(stored.guard, candidates)
+    if not may_decide_for(owner_key(found) if found else stored.login_owner, guarded):
+        return f"{subject} belongs to another team", "Use a login service of the same team, or of the administrators."
+    if found is None:
+        is_hidden = snapshot.info.team not in ("", owner_team(stored.login_owner))
+        advice = "Deploy the login service with that route. If it is in a new stack, then deploy this service again."
+        return None if is_hidden else (f"{subject} leads to no service", advice)
+    if owner_key(found) != stored.login_owner:
+        cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the guard was set"
+        return cause, "If that may decide who enters, deploy this service again."
+    name = found.spec.annotations.name
+    if is_stopped(found):
+        return f"its login service {name} is stopped", f"Start it: `{start_command(found)}`."
+    can_wake = found.spec.idle_after_ms and found.spec.mode.replicated.replicas
+    if can_wake or count_tasks(found, snapshot.tasks_by_service[found.id], snapshot.down).running:
+        return None
+    return f"its login service {name} has no running task", f"`orch explain {name}` says why."

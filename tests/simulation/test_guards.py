@@ -1,0 +1,210 @@
+"""The life cycle of guards on a whole manager. See docs/decisions/0103-guards.md."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+import pytest
+
+from orch_manager.store.guards import holders
+from orch_manager.store.transaction import Transaction
+from orch_model.ingress.guards import assigned_guards
+from orch_proto import control_pb2 as control
+from orch_proto.objects_pb2 import HostGuard, Secret, Service
+from orch_proto.types_pb2 import OBJECT_KIND_SECRET
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from simulation.test_route_admission import EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
+
+pytestmark = pytest.mark.promise
+
+#: `World.deploy` calls its only secret "pem".
+CLOSED = "{host: a.test, passwords: pem}"
+OFFICE = "{host: a.test, allow: [10.0.0.0/8]}"
+LOGIN = "{host: a.test, login: auth.test/verify}"
+API = web("a.test/api")
+
+
+def in_force(world: World) -> HostGuard:
+    """Returns the guard of a.test, which all its services and the route without a path must agree on."""
+    services = holders(world.cluster.store, "a.test")
+    first, *others = (service.guards.get("a.test", HostGuard()) for service in services)
+    assert all(other == first for other in others)
+    routes = (route for service in services if not service.is_retiring for route in service.spec.endpoint.routes)
+    assert all(route.guard == first.guard for route in routes if (route.host, route.path) == ("a.test", ""))
+    return first
+
+
+def passwords(world: World) -> str:
+    return (world.cluster.store.get(Secret, in_force(world).guard.passwords_id) or Secret()).spec.data.decode()
+
+
+def said(response: Any) -> str:
+    return "\n".join(response.warnings)
+
+
+async def remove(world: World, name: str, kind: Any = SERVICE) -> Any:
+    return await world.call("Remove", control.RemoveRequest(kind=kind, reference=name))
+
+
+@simulated
+async def test_a_guard_lasts_as_long_as_its_host(world: World) -> None:
+    """It keeps its secret too, through a removal, a prune, and a deploy that replaces the host's only route."""
+    assert not said(await world.deploy(key="ann:one", web=web(CLOSED), api=API))
+    await world.settle()
+    assert "keeps its guard" in said(await remove(world, "shop_web"))
+    await world.settle()
+    with pytest.raises(FailedPrecondition, match="used by service shop_api"):
+        await remove(world, "shop_pem", OBJECT_KIND_SECRET)
+    assert "add the route a.test without a path" in said(await world.deploy(api=web(""), docs=web("a.test/docs")))
+    await world.settle()
+    assert passwords(world) == "ann:one"
+    await world.roll_back_stack(to=1)
+    await world.settle()
+    assert passwords(world) == "ann:one"
+    assert "a.test is now open to everyone" in said(await world.deploy(web=web("a.test"), api=API))
+    assert in_force(world) == HostGuard()
+    await world.deploy(web=web(OFFICE), api=API)
+    await world.call("RemoveStack", control.RemoveStackRequest(name="shop"))
+    await world.deploy("blog", api=API)
+    assert in_force(world) == HostGuard(), "the next owner inherits nothing"
+    await world.settle()
+    assert not world.cluster.store.all(Secret)
+
+
+@simulated
+async def test_no_rollback_changes_who_enters(world: World) -> None:
+    """New passwords restart nothing. Only an open host gets the guard of the restored version."""
+    await world.deploy(web=web("a.test", image="web:0"), api=API)
+    await world.settle()
+    await world.deploy(key="ann:one", web=web(CLOSED), api=API)
+    await world.settle()
+    tasks = world.tasks()
+    assert "new content" in str((await world.deploy(key="ann:two", web=web(CLOSED), api=API)).changes)
+    assert passwords(world) == "ann:two"
+    await world.settle()
+    assert world.tasks() == tasks
+    for version, image in ((0, "web:0"), (2, "web:1")):
+        assert said(await world.roll_back_stack(to=version)).startswith("a.test keeps its present guard")
+        await world.settle()
+        assert (passwords(world), world.spec().task.container.image) == ("ann:two", image)
+    await world.deploy(key="ann:three", web=web(CLOSED, image="web:2"), api=API)
+    await world.settle()
+    assert "keeps its present guard" in said(await world.roll_back())
+    await world.update(world.spec())
+    await world.settle()
+    assert passwords(world) == "ann:three"
+    await world.deploy(web=web("a.test", image="web:3"), api=API)
+    await world.settle()
+    await world.roll_back_stack()
+    assert passwords(world) == "ann:three"
+
+
+@simulated
+async def test_a_write_that_declares_nothing_opens_nothing(world: World) -> None:
+    """That holds for code that knows nothing about guards."""
+
+    def forget(transaction: Transaction) -> None:
+        for stored in transaction.all(Service):
+            service = transaction.edit(Service, stored.id)
+            service.ClearField("guards")
+            service.spec.endpoint.routes[0].ClearField("guard")
+            transaction.update(service)
+
+    await world.deploy(key="ann:one", web=web(CLOSED), api=API)
+    await world.cluster.store.update(forget, reason="test")
+    assert passwords(world) == "ann:one"
+
+
+@simulated
+async def test_a_pruned_service_follows_its_successor(world: World) -> None:
+    """It still serves, and an update of its outdated spec declares nothing."""
+    await world.deploy(web=web("a.test"))
+    await world.settle()
+    await world.deploy(key="ann:one", site=web(CLOSED, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
+    await asyncio.sleep(10)
+    await world.update(world.spec())
+    assert len(holders(world.cluster.store, "a.test")) == 2
+    assert passwords(world) == "ann:one"
+
+
+@simulated
+async def test_single_writes_declare_guards(world: World) -> None:
+    """As those of docker stack deploy do, in any order."""
+    await world.deploy(api=API, web=web(""))
+    spec = world.spec()
+    spec.endpoint.routes.add(host="a.test", port=80, guard={"allow": ["10.0.0.0/8"]})
+    await world.update(spec)
+    docs = world.spec("shop_api")
+    docs.annotations.name, docs.endpoint.routes[0].path = "shop_docs", "/docs"
+    await world.call("Create", control.CreateRequest(spec=control.Spec(service=docs)))
+    assert in_force(world).guard.allow == ["10.0.0.0/8"]
+    spec.endpoint.routes[0].ClearField("guard")
+    assert "no longer has allow" in said(await world.update(spec))
+    assert in_force(world) == HostGuard()
+
+
+@simulated
+async def test_passwords_are_checked_and_not_revealed(world: World) -> None:
+    """Neither to a reader's plan, nor to another team's route."""
+    with pytest.raises(InvalidArgument, match=r"secret shop_pem cannot guard a\.test: line 2 lacks"):
+        await world.deploy(key="ann:one\nbob", web=web(CLOSED))
+    assert not world.cluster.store.all(Secret)
+    await world.deploy(key="ann:one", web=web(CLOSED))
+    await world.settle()
+    requests = (world.request(key=guess, web=web(CLOSED)) for guess in ("ann:one", "ann:two", "bob"))
+    assert len({str(await world.call("PlanStack", request, READER)) for request in requests}) == 1
+    await world.allow("evil", "b.test")
+    for guard in ({"passwords": "shop_pem"}, {"passwords": "x", "passwords_id": in_force(world).guard.passwords_id}):
+        with pytest.raises((NotFound, PermissionDenied)):
+            await world.create("evil_web", {"host": "b.test", "port": 80, "guard": guard}, user=EVIL)
+
+
+@simulated
+async def test_a_login_is_bound_to_its_owner(world: World) -> None:
+    """Only a deploy binds it to another one, and says so. That is never another team."""
+
+    async def move_login(old: str, new: str) -> None:
+        await world.call("RemoveStack", control.RemoveStackRequest(name=old))
+        await world.settle()
+        await world.deploy(new, web=web("auth.test"))
+
+    deploy = partial(world.deploy, web=web(LOGIN))
+    assert "admits nobody until stack shop routes auth.test/verify" in said(await deploy())
+    await world.deploy("auth", web=web("auth.test"))
+    assert in_force(world).login_owner == "/stack shop"
+    assert said(await deploy()) == "stack auth now decides who enters a.test, instead of stack shop"
+    await move_login("auth", "auth")
+    assert not said(await deploy())
+    await world.allow("evil", "auth.test")
+    await move_login("auth", "evil")
+    assert "admits nobody" in said(await deploy())
+    assert in_force(world).login_owner == "/stack auth"
+    with pytest.raises(FailedPrecondition, match="belongs to another team"):
+        await world.deploy("blog", web=web(LOGIN.replace("a.test", "b.test")))
+
+
+@simulated
+async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
+    """It then no longer decides for the administrators."""
+    await world.deploy("shop-auth", web=web("auth.test"))
+    await world.deploy(web=web(LOGIN), api=API)
+    await world.deploy("blog", web=web(LOGIN.replace("a.test", "b.test")))
+    await world.allow("shop", "a.test", "auth.test")
+    assert in_force(world).login_owner == "shop/stack shop-auth"
+    assert not said(await world.deploy(user=SHOP, web=web(LOGIN), api=API))
+    (blog,) = holders(world.cluster.store, "b.test")
+    assert assigned_guards(blog)["b.test"].login_owner == "/stack shop-auth"
+
+
+@simulated
+async def test_ways_around_a_guard_are_named(world: World) -> None:
+    """A published port, another host, a host below the wildcard, and a node that is cut off."""
+    wildcard = "{host: '*.x.test', certificate: pem, allow: [10.0.0.0/8]}"
+    world.cluster.agents[1].disconnect()
+    await asyncio.sleep(120)
+    services = {"web": web(f"{wildcard}, b.test", "ports: ['81:8080']"), "api": web("a.x.test")}
+    warnings = said(await world.deploy("shop", key=pem("*.x.test"), web=services["web"], api=services["api"]))
+    for text in ("not on its published ports", "but open on b.test", "a.x.test is open", "cannot reach node1"):
+        assert text in warnings
