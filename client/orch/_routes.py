@@ -119,7 +119,7 @@ class Routes:
         return RouteReport(routes, problems, nodes, f"the proxy on {_some(behind)}" if behind else "")
 
     async def _digest(self, routes: Sequence[ServiceRoute], *, with_guards: bool) -> str:
-        """Returns what a node must confirm. One without guards must have dropped all that could serve a guarded host."""
+        """Returns what a node must confirm. An old one must have dropped all that could serve a guarded host."""
         expiries = {each.route.host: each.certificate.not_after_unix_ms for each in routes}
         if with_guards:
             services = {each.service.id: each.service for each in routes}.values()

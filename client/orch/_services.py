@@ -257,7 +257,7 @@ class Services(Objects[Service]):
         return await self._update(request, _name(service))
 
     async def remove(self, service: str | Service, *, wait: bool = True) -> Service:
-        """Removes a service, and returns it as it was.
+        """Removes a service, and returns it as it was. Warnings arrive as notices.
 
         Args:
             service: a name or ID, or a service.
@@ -272,10 +272,12 @@ class Services(Objects[Service]):
             stored = Service()
             with suppress(NotFound):  # the removal tells a missing service from a forbidden one
                 stored = await self.get(service)
-            await self._remove(service)
+            response = await self._remove(service)
         else:
             stored = service
-            await self._remove(service.id)
+            response = await self._remove(service.id)
+        for warning in response.warnings:
+            self._connection.on_notice(Notice(warning, is_warning=True))
         if wait:
             await require_removed(self.follow_removal(stored), f"the service {_name(stored)}")
         return stored

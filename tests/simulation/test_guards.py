@@ -148,13 +148,19 @@ async def test_single_writes_declare_guards(world: World) -> None:
 @simulated
 async def test_passwords_are_checked_and_not_revealed(world: World) -> None:
     """Neither to a reader's plan, nor to another team's route."""
+
+    def request(content: str) -> control.ApplyStackRequest:
+        unchecked = world.request(key="ann:one", web=web(CLOSED))
+        unchecked.spec.secrets[0].data = content.encode()
+        return unchecked
+
     with pytest.raises(InvalidArgument, match=r"secret shop_pem cannot guard a\.test: line 2 lacks"):
-        await world.deploy(key="ann:one\nbob", web=web(CLOSED))
+        await world.call("ApplyStack", request("ann:one\nbob"))
     assert not world.cluster.store.all(Secret)
     await world.deploy(key="ann:one", web=web(CLOSED))
     await world.settle()
-    requests = (world.request(key=guess, web=web(CLOSED)) for guess in ("ann:one", "ann:two", "bob"))
-    assert len({str(await world.call("PlanStack", request, READER)) for request in requests}) == 1
+    plans = {str(await world.call("PlanStack", request(guess), READER)) for guess in ("ann:one", "ann:two", "bob")}
+    assert len(plans) == 1
     await world.allow("evil", "b.test")
     for guard in ({"passwords": "shop_pem"}, {"passwords": "x", "passwords_id": in_force(world).guard.passwords_id}):
         with pytest.raises((NotFound, PermissionDenied)):
@@ -202,9 +208,54 @@ async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
 async def test_ways_around_a_guard_are_named(world: World) -> None:
     """A published port, another host, a host below the wildcard, and a node that is cut off."""
     wildcard = "{host: '*.x.test', certificate: pem, allow: [10.0.0.0/8]}"
-    world.cluster.agents[1].disconnect()
+    world.cluster.agents[1].connected = False
     await asyncio.sleep(120)
-    services = {"web": web(f"{wildcard}, b.test", "ports: ['81:8080']"), "api": web("a.x.test")}
-    warnings = said(await world.deploy("shop", key=pem("*.x.test"), web=services["web"], api=services["api"]))
+    guarded = web(f"{wildcard}, b.test", "ports: ['81:8080']")
+    warnings = said(await world.deploy(key=pem("*.x.test"), web=guarded, api=web("a.x.test")))
     for text in ("not on its published ports", "but open on b.test", "a.x.test is open", "cannot reach node1"):
         assert text in warnings
+
+
+@simulated
+async def test_a_rollback_does_not_leave_a_guarded_host_to_its_wildcard(world: World) -> None:
+    """The same program would serve it openly. A deploy may do that, with a warning."""
+    wildcard, key = "{host: '*.x.test', certificate: pem}", pem("*.x.test")
+    both = f"{wildcard}, {OFFICE.replace('a.test', 'a.x.test')}"
+    failing = "deploy: {update_config: {failure_action: rollback}, placement: {constraints: [node.labels.a==b]}}"
+    await world.deploy(key=key, web=web(wildcard))
+    for roll_back in (world.roll_back, world.roll_back_stack, None):
+        await world.settle()
+        await world.deploy(key=key, web=web(both, "" if roll_back else failing, image="web:2"))
+        await asyncio.sleep(60 if roll_back else 700)
+        if roll_back:
+            assert "a.x.test keeps its present guard" in said(await roll_back())
+        await world.settle()
+        (service,) = holders(world.cluster.store, "a.x.test")
+        assert (service.spec.task.container.image, list(service.guards)) == ("web:1", ["a.x.test"])
+        assert "*.x.test serves a.x.test without" in said(await world.deploy(key=key, web=web(wildcard)))
+
+
+@simulated
+async def test_a_failed_atomic_deploy_keeps_its_passwords(world: World) -> None:
+    """The restored version has no such secret, and prunes all else."""
+    await world.deploy(web=web("a.test"))
+    await world.settle()
+    request = world.request(key="ann:one", web=web(CLOSED, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
+    request.atomic_timeout_ms = 10_000
+    await world.call("ApplyStack", request)
+    await asyncio.sleep(120)
+    assert not world.spec().task.placement.constraints
+    assert passwords(world) == "ann:one"
+    assert world.cluster.store.find(Secret, name="shop_pem")
+
+
+@simulated
+async def test_a_path_returns_with_the_last_guard_of_its_host(world: World) -> None:
+    """The stack has moved to another host, and only the service without the declaration is rolled back."""
+    await world.deploy(key="ann:one", web=web(CLOSED), api=API)
+    await world.settle()
+    await world.deploy(web=web("b.test"), api=web("b.test/api", image="web:2"))
+    await world.settle()
+    assert not holders(world.cluster.store, "a.test")
+    assert "a.test keeps its guard" in said(await world.roll_back("shop_api"))
+    assert passwords(world) == "ann:one"

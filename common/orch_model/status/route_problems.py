@@ -29,6 +29,7 @@ def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
     """Returns the problems of certificates and ingress nodes. Without routes there are none."""
     routes = service_routes(snapshot.services.values())
     found = [*_node_problems(snapshot, routes), *_proxy_problems(snapshot)] if routes else []
+    found += _old_node_problems(snapshot, routes)
     first_keys: dict[str, str] = {}
     by_service_and_host = {(each.service.id, each.route.host): each for each in routes}
     for route in by_service_and_host.values():

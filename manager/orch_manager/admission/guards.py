@@ -25,7 +25,7 @@ from orch_model.ingress.guards import knows_guards, login_host, may_decide_for, 
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
-from orch_proto.objects_pb2 import NODE_STATE_READY, HostGuard, Secret, Service
+from orch_proto.objects_pb2 import NODE_STATE_READY, HostGuard, Secret, Service, Stack
 from orch_proto.types_pb2 import Guard, Route
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import UserRole
@@ -73,6 +73,8 @@ def admit_guards(
                 declared[host] = None
                 warnings.append(f"{host} is now open to everyone: its route no longer has {_parts(present.guard)}")
     edited = {item.id: item for item in written if isinstance(item, Service)}
+    if not declarers:
+        declared.update(_guards_of_returning_paths(reader, after, edited.values()))
     originals = {service_id: reader.get(Service, service_id) for service_id in edited}
     for service in with_settled_guards(after, originals, declared):
         after.set(Service, service.id, service)
@@ -80,6 +82,7 @@ def admit_guards(
             edited[service.id].CopyFrom(service)
     touched = (*declaring, *edited.values(), *filter(None, originals.values()))
     hosts = sorted({host for service in touched for host in held_hosts(service)})
+    warnings += _wildcard_warnings(reader, after, hosts)
     changed = [host for host in hosts if guard_of(after, host) not in (None, guard_of(reader, host))]
     return AdmittedGuards(declared, [*warnings, *_gap_warnings(after, hosts), *_node_warnings(reader, changed)])
 
@@ -91,6 +94,25 @@ def declare_guards(
     declared, warnings = admit_guards(transaction, written, declarers, what)
     transaction.declared_guards.update(declared)
     return warnings
+
+
+def _guards_of_returning_paths(
+    before: StoreReader, after: StoreReader, restored: Iterable[Service]
+) -> Iterator[tuple[str, HostGuard]]:
+    """Yields the last guard of each host that a rollback brings back without the route that declared it."""
+    for service in restored:
+        stack = before.get(Stack, service.stack_id) or Stack()
+        for host in held_hosts(service):
+            if holders(before, host) or any(host in declaring_routes(each) for each in holders(after, host)):
+                continue
+            routes = (route for old in stack.history for spec in old.spec.services for route in spec.endpoint.routes)
+            last = next((route for route in routes if route.host == host and not route.path), Route())
+            if last.HasField("guard"):
+                bound = bound_guard(after, service, last.guard)
+                secret = after.get(Secret, last.guard.passwords_id)
+                if secret and service.team not in ("", secret.team):  # the stack has joined a team since
+                    bound.guard.passwords_id = ""
+                yield host, bound
 
 
 def _parts(guard: Guard) -> str:
@@ -159,6 +181,17 @@ def _gap_warnings(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
     for service in staying:
         if touched & held_hosts(service):
             yield from _bypass_warnings(service)
+
+
+def _wildcard_warnings(before: StoreReader, after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
+    for host in hosts:
+        wildcard = wildcard_of(host)
+        present = guard_of(before, host)
+        if present in (None, guard_of(after, wildcard)) or host == wildcard:
+            continue
+        is_routed = any(host in declaring_routes(service) for service in holders(after, host))
+        if not is_routed and not all(map(is_leaving, holders(after, wildcard))):
+            yield f"{wildcard} serves {host} without that host's guard: to keep it closed, give it a route with a guard"
 
 
 def _bypass_warnings(service: Service) -> Iterator[str]:

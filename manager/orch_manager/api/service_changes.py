@@ -15,6 +15,7 @@ from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
+from orch_manager.releases.kept_guards import keep_guards, kept_guard_warnings
 from orch_manager.releases.pod_versions import Member, number_pods, rollbacks_of_mates
 from orch_manager.releases.pods import added_sharers, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
@@ -22,7 +23,6 @@ from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
-from orch_manager.state.routes import keep_guards, kept_guard_warnings
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.job_runs import active_run
@@ -75,7 +75,7 @@ def write_spec(
     about_guards: list[str] = []
     for new, current in members:
         if rollback:
-            about_guards += _keep_guards(transaction, service, new)
+            about_guards += _keep_guards(transaction, current or service, new)
             _check_references_exist(transaction, service, new, what)
         check_not_removed(transaction, new, current or service, what)
     # A sharer that came with the pod's abandoned release has no version to return to.
@@ -114,7 +114,7 @@ def write_spec(
 
 def _keep_guards(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
     earlier = copy_spec(restored)
-    keep_guards(transaction, service.stack_id or service.id, restored.endpoint.routes)
+    keep_guards(transaction, [service], [restored])
     return kept_guard_warnings([earlier], [restored])
 
 

@@ -18,7 +18,7 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Announcement, NotificationRecord
 
 #: The topics of a service that are not about whether it runs, and may last for days.
-_SEPARATE_TOPICS: Final = ("certificate", "fault", "maximum", "requests", "update")
+_SEPARATE_TOPICS: Final = ("certificate", "fault", "guards", "login", "maximum", "requests", "update")
 _SUMMARY_CHARACTERS: Final = 120
 
 

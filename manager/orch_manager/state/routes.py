@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from orch_manager.store.guards import guard_among, holders
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.entrances import holds_route_to_tasks, routes_among
 from orch_model.ingress.nodes import is_ingress_node
@@ -145,30 +144,6 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
             route.certificate, route.certificate_id = now.certificate, now.certificate_id
     drop_what_needs_routes(restored)
     return lost
-
-
-def keep_guards(reader: StoreReader, owner_id: str, restored: Iterable[Route]) -> list[Route]:
-    """Writes the guards in force into the routes that a stack or service restores. Returns those that have one.
-
-    The store would do that too, but admission, plans and the history must see what will be stored.
-    """
-    guarded = []
-    for route in restored:
-        own = (each for each in holders(reader, route.host) if owner_id in (each.id, each.stack_id))
-        if not route.path and (present := guard_among(own, route.host)):
-            route.guard.CopyFrom(present.guard)
-            guarded.append(route)
-    return guarded
-
-
-def kept_guard_warnings(earlier: Iterable[ServiceSpec], restored: Iterable[ServiceSpec]) -> list[str]:
-    """Names the hosts whose guards `keep_guards` has replaced."""
-    old, new = (
-        {route.host: route.guard for spec in specs for route in spec.endpoint.routes if not route.path}
-        for specs in (earlier, restored)
-    )
-    hosts = sorted(host for host in old.keys() & new.keys() if old[host] != new[host])
-    return [f"{host} keeps its present guard: a rollback does not change who may enter" for host in hosts]
 
 
 def note_last_route(edited: Service, service: Service, now_ms: int) -> None:

@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from orch_model.enums import enum_word
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_model.field_values import spelled
+from orch_model.ingress.route_secrets import route_secrets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services import effects
@@ -167,8 +168,11 @@ def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_D
         yield _Difference(f"{path}force_update", "tasks", "running", "restarted")
     elif _has_new_content(old, new):
         yield _Difference(path, key, "old content", "new content")
-    elif isinstance(old, Route) and old.certificate == new.certificate and old.certificate_id != new.certificate_id:
-        yield _Difference(path, f"{key}.certificate", "old content", "new content")
+    elif isinstance(old, Route):
+        ids = {(use.option, use.name): use.id for use in route_secrets([old])}
+        for use in route_secrets([new]):
+            if ids.get((use.option, use.name), use.id) != use.id:
+                yield _Difference(path, f"{key}.{use.option}", "old content", "new content")
 
 
 def _has_new_content(old: Any, new: Any) -> bool:

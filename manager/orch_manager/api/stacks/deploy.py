@@ -34,6 +34,7 @@ from orch_manager.releases.changes import with_new_run, with_new_spec
 from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.entrances import move_entrances
+from orch_manager.releases.kept_guards import kept_guard_warnings
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_versions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
@@ -41,7 +42,6 @@ from orch_manager.releases.service_outcomes import retry_if_unwell
 from orch_manager.releases.stack_versions import last_that_ran
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
-from orch_manager.state.routes import kept_guard_warnings
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_manager.api.stacks.snapshots import amend, list_externals
-from orch_manager.state.routes import keep_guards
+from orch_manager.releases.kept_guards import keep_guards
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.secret_variables import secret_references
@@ -27,15 +27,15 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
         for route in service.spec.endpoint.routes
         if route.certificate_id and not service.pending_delete
     }
-    routes = [route for spec in version.spec.services for route in spec.endpoint.routes]
+    specs = version.spec.services
     if keep_secrets:
-        for named in route_secrets(routes):
+        for named in route_secrets(route for spec in specs for route in spec.endpoint.routes):
             named.refer_to(named.name, _named(reader, named.name).id)
-    for route in routes:
+    kept.update(route.guard.passwords for route in keep_guards(reader, reader.find(Service, stack_id=stack_id), specs))
+    for route in (route for spec in specs for route in spec.endpoint.routes):
         if route.certificate_id and (present := certified.get(route.host)):
             route.certificate, route.certificate_id = present.certificate, present.certificate_id
             kept.add(route.certificate)
-    kept.update(route.guard.passwords for route in keep_guards(reader, stack_id, routes))
     if keep_secrets:
         for use, now in _uses(reader, stack_id, version):
             use.secret_name, use.secret_id = now.secret_name, now.secret_id
