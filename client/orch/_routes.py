@@ -17,7 +17,8 @@ from orch._node_calls import ask_nodes
 from orch._nodes import Nodes
 from orch._services import Services
 from orch._usage import RequestCounts, read_requests
-from orch_model.ingress.guards import assigned_guards, guarded_names, knows_guards
+from orch_model.compatibility import knows_guards
+from orch_model.ingress.guards import assigned_guards, guarded_names
 from orch_model.ingress.listing import ServiceRoute, routes_digest, service_routes
 from orch_model.ingress.syntax import is_wildcard
 from orch_model.status.problem import ClusterProblem

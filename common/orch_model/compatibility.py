@@ -126,6 +126,11 @@ def is_older_than(engine: EngineDescription, protocol_version: int) -> bool:
     return bool(engine.version) and engine.protocol_version < protocol_version
 
 
+def knows_guards(node: Node) -> bool:
+    """Returns whether a node is known to apply guards."""
+    return node.description.engine.protocol_version >= GUARDS_PROTOCOL_VERSION
+
+
 def has_unknown_fields(message: Message) -> bool:
     """Returns whether a message has fields, at any depth, that this version does not recognise."""
     known = type(message)()

@@ -6,13 +6,11 @@ import hashlib
 from collections.abc import Iterable
 from typing import Final
 
-from orch_model.access.teams import ADMINISTRATORS
-from orch_model.compatibility import GUARDS_PROTOCOL_VERSION
 from orch_model.ingress.entrances import served_routes
 from orch_model.ingress.syntax import serves, wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.dispatcher_pb2 import AssignedGuard
-from orch_proto.objects_pb2 import Node, Service
+from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import Guard
 
 _SALT_LENGTH: Final = 32
@@ -37,7 +35,8 @@ def owner_name(key: str) -> str:
 
 def may_decide_for(login_owner: str, service: Service) -> bool:
     """Returns whether an owner may see the cookies of a service's clients, and admit them."""
-    return owner_team(login_owner) in (service.team, ADMINISTRATORS)
+    team = owner_team(login_owner)
+    return not team or team == service.team  # the administrators have none
 
 
 def login_host(guard: Guard) -> str:
@@ -59,11 +58,6 @@ def login_service(guard: Guard, services: Iterable[Service]) -> Service | None:
         return None
     route, service = max(matches, key=lambda match: (match[0].host == host, len(match[0].path)))
     return None if route.redirect else service
-
-
-def knows_guards(node: Node) -> bool:
-    """Returns whether a node is known to apply guards."""
-    return node.description.engine.protocol_version >= GUARDS_PROTOCOL_VERSION
 
 
 def guarded_names(service: Service) -> set[str]:

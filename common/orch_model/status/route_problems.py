@@ -7,7 +7,7 @@ from dataclasses import replace
 from shlex import quote
 from typing import Final
 
-from orch_model.ingress.guards import knows_guards
+from orch_model.compatibility import knows_guards
 from orch_model.ingress.listing import ServiceRoute, service_routes
 from orch_model.ingress.nodes import is_ingress_node
 from orch_model.ingress.proxies import proxy_names

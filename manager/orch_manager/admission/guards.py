@@ -20,8 +20,8 @@ from orch_manager.store.guards import (
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.compatibility import with_versions
-from orch_model.ingress.guards import knows_guards, login_host, may_decide_for, owner_name, owner_team
+from orch_model.compatibility import knows_guards, with_versions
+from orch_model.ingress.guards import login_host, may_decide_for, owner_name, owner_team
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
