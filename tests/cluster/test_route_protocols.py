@@ -122,9 +122,10 @@ async def chat(sites: list[Site], transports: list[str], limit_s: float) -> str:
     async with aiohttp.ClientSession(connector=connector) as session:
         client = socketio.AsyncClient(http_session=session, reconnection=False, handle_sigint=False)
         try:
-            await client.connect(f"https://{sites[0].host}", transports=transports, wait_timeout=limit_s)
-            answer = await client.call("who", timeout=limit_s)
-        except socketio.exceptions.SocketIOError:
+            async with asyncio.timeout(limit_s):  # a client that has failed waits for its open poll
+                await client.connect(f"https://{sites[0].host}", transports=transports, wait_timeout=limit_s)
+                answer = await client.call("who")
+        except (socketio.exceptions.SocketIOError, TimeoutError):
             return ""
         return str(answer) if client.transport() == transports[-1] else ""
 
