@@ -14,6 +14,7 @@ import resource
 import signal
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -146,7 +147,7 @@ class Orchd:
         """
         async with self._membership_change:
             self._require_no_cluster("cannot create a cluster")
-            addresses = self._addresses(request)
+            addresses = await self._addresses(request)
             if not self._options.is_rootless:
                 check_data_path_port(request.spec.network.data_path_port)
             membership = addresses.membership(new_id(), new_id())
@@ -190,7 +191,7 @@ class Orchd:
             proof = await previous.identity_for_rejoining(remote, request.token) if previous is not None else None
             if proof is None:
                 self._require_no_cluster("cannot join a cluster")
-            addresses = self._addresses(request)
+            await self._addresses(request)  # refuses a bad address before the cluster has a record of this node
             _check_client_certificate(request)
             joined = await certificate_renewal.join(
                 remote,
@@ -211,6 +212,7 @@ class Orchd:
                     self._archive_manager_state()
             else:
                 self._archive_manager_state()
+                addresses = await self._addresses(request, joined.managers)
                 initial = addresses.membership(identity.name, identity.cluster_id)
                 membership = structs.replace(initial, managers=joined.managers)
             if has_new_id:
@@ -331,7 +333,7 @@ class Orchd:
         """
         async with self._membership_change:
             self._require_no_cluster("cannot restore a cluster")
-            addresses = self._addresses(request)
+            addresses = await self._addresses(request)
             self._archive_manager_state()
             membership = await restore_state(request, backup, self._options.state_dir, self._options.run_dir, addresses)
             self._state.save(membership)
@@ -452,11 +454,15 @@ class Orchd:
                 + (" (with --force if the other managers are gone)" if self._member.is_manager else ""),
             )
 
-    def _addresses(self, request: AddressRequest) -> NodeAddresses:
+    async def _addresses(self, request: AddressRequest, managers: Sequence[str] = ()) -> NodeAddresses:
         if self._member is None:
             self._address_tracker.forget()
-        found = node_addresses(
-            request, advertise_default=self._options.advertise_address, listen_default=self._options.listen_address
+        found = await asyncio.to_thread(
+            node_addresses,
+            request,
+            managers=managers,
+            advertise_default=self._options.advertise_address,
+            listen_default=self._options.listen_address,
         )
         if request.data_path_address and not self._options.is_rootless:
             return replace(found, data_path=resolve_data_path_address(found.data_path))

@@ -89,7 +89,7 @@ def faults(lab: Lab, rounds: int) -> None:
     for _ in range(rounds):
         with posting(sites) as tally:
             lab.playground.partition("node-3")
-            time.sleep(20)
+            wait_for(lambda: lab.playground.info().nodes_by_state["down"], "the node to be down", 90)
         print(f"a node is cut off: {tally}")
         lab.playground.recover()
         wait_for(lambda: len({site.post().headers["Task"] for site in sites}) == 3, "responses from all tasks", 60)

@@ -108,7 +108,7 @@ def test_a_partners_lease_is_not_awaited(sleeper: tuple[str, int], tmp_path: Pat
     resolver = Path(f"/proc/{pid}/root/etc/resolv.conf")
     resolver.touch()
     with leased(resolver), pytest.raises(TaskFailure, match="holds a lease"):
-        join_partner(Task(), Task(), tmp_path, pid)
+        join_partner(Task(), [], tmp_path, pid)
 
 
 def test_starts_that_hang_do_not_stop_others(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:

@@ -5,13 +5,19 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import socket
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol
+from itertools import islice
+from typing import Final, Protocol
 
 from orch_agent.host.membership import NodeMembership
 from orch_proto.daemon_pb2 import JoinClusterRequest
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
+
+#: A joining host tries this many addresses of the managers, each for this long.
+_MAX_ATTEMPTS: Final = 8
+_CONNECT_TIMEOUT_S: Final = 2.0
 
 
 class AddressRequest(Protocol):
@@ -42,8 +48,12 @@ class NodeAddresses:
         )
 
 
-def node_addresses(request: AddressRequest, *, advertise_default: str, listen_default: str) -> NodeAddresses:
-    """Resolves addresses from the request, then the daemon's options, then the host's routes.
+def node_addresses(
+    request: AddressRequest, *, advertise_default: str, listen_default: str, managers: Sequence[str] = ()
+) -> NodeAddresses:
+    """Resolves addresses from the request, then the daemon's options, then the host's routes. It may wait for DNS.
+
+    `managers` are the addresses that the managers advertise, once a joining host knows them.
 
     Raises:
         InvalidArgument: an address is not usable.
@@ -58,14 +68,18 @@ def node_addresses(request: AddressRequest, *, advertise_default: str, listen_de
     elif not listen.is_unspecified:
         advertise = listen
     else:
-        advertise = Address(_route_to_manager(request) or default_route_address(), listen.port)
+        advertise = Address(_route_to_manager(request, managers) or default_route_address(), listen.port)
     if advertise.is_unspecified:
         raise InvalidArgument(
             f"cannot use the advertise address {advertise}",
             "other nodes cannot connect to a wildcard address",
             "specify the address at which other nodes can reach this one",
         )
-    return NodeAddresses(advertise, listen, request.data_path_address or advertise.host)
+    data_path = request.data_path_address or advertise.host
+    if not request.data_path_address and _is_name(advertise):  # overlay networks need an IP address
+        own = (each.host for each in _resolve(advertise) if _source_address(each.host) == each.host)
+        data_path = _route_to_manager(request, managers) or next(own, "") or default_route_address()
+    return NodeAddresses(advertise, listen, data_path)
 
 
 def default_route_address() -> str:
@@ -74,17 +88,48 @@ def default_route_address() -> str:
     return _source_address("192.0.2.1") or _source_address("2001:db8::1") or "127.0.0.1"
 
 
-def _route_to_manager(request: AddressRequest) -> str:
+def _route_to_manager(request: AddressRequest, managers: Sequence[str]) -> str:
     """Returns the address from which a joining host reaches its manager, which may be on a private network."""
     if not isinstance(request, JoinClusterRequest):
         return ""
     manager = parse_address(request.remote_address)
-    return "" if manager.is_loopback else _source_address(manager.host)
+    if not _is_name(manager):
+        return "" if manager.is_loopback else _source_address(manager.host)
+    if not managers:
+        return ""
+    # A manager may answer at all addresses of its name, but the cluster's network is the one that it advertises.
+    candidates = (each for known in (*map(parse_address, managers), manager) for each in _resolve(known))
+    for candidate in islice(candidates, _MAX_ATTEMPTS):
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((candidate.host, candidate.port), _CONNECT_TIMEOUT_S) as connection,
+        ):
+            return str(connection.getsockname()[0])
+    return ""
+
+
+def _is_name(address: Address) -> bool:
+    """Returns whether the host is a name other than localhost."""
+    try:
+        ipaddress.ip_address(address.host)
+    except ValueError:
+        return not address.is_loopback
+    return False
+
+
+def _resolve(address: Address) -> list[Address]:
+    """Returns a host's addresses without loopback. IPv4 comes first, so that all nodes choose the same family."""
+    try:
+        records = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return []
+    found = (replace(address, host=str(socket_address[0])) for *_, socket_address in records)
+    return sorted((each for each in found if not each.is_loopback), key=lambda each: ":" in each.host)
 
 
 def _source_address(destination: str) -> str:
-    """Returns an empty string if there is no route, or the destination is a name. Connecting sends nothing."""
-    with contextlib.suppress(OSError, ValueError):
+    """Returns an empty string if there is no route. Connecting sends nothing."""
+    with contextlib.suppress(OSError):
         family = socket.AF_INET if ipaddress.ip_address(destination).version == 4 else socket.AF_INET6
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((destination, 9))

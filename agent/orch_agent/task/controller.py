@@ -35,6 +35,7 @@ from orch_agent.task.limits import set_limits
 from orch_agent.task.pods import PodLink
 from orch_agent.task.preparation import PreparedTask
 from orch_agent.task.record import TaskRecord
+from orch_agent.task.setup.files import own_addresses
 from orch_agent.task.setup.partner import join_partner
 from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
@@ -95,6 +96,8 @@ class TaskController:
         self._existing = existing
         self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
         self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
+        if self._dependencies is not None:
+            self._pod.own_addresses = own_addresses(task, self._dependencies.networks)
         #: Every task has a link, even outside a pod, and its event also announces each change by the leader.
         self._task_or_pod_changed = self._pod.changed
         self._device_hooks = (
@@ -317,6 +320,7 @@ class TaskController:
         await self._context.open_layers.wait(container_key(self.task))
         self._prepared_version = self.task.limits_version
         self._resources = self.task.spec.resources
+        self._pod.own_addresses = own_addresses(self.task, self._dependencies.networks)
         prepared = await self._context.preparer.prepare(self.task, self._dependencies)
         if is_standalone(self.task):
             self.status.image_id = prepared.image_id
@@ -347,7 +351,7 @@ class TaskController:
         self._pod.started()
         if (partner := self._pod.partner) is not None:
             directory = self._context.records.directory(self.task.id)
-            await run_for_stack(self.task, join_partner, self.task, self.pod_owner, directory, partner.pid)
+            await run_for_stack(self.task, join_partner, self.task, self._pod.addresses, directory, partner.pid)
             if self._pod.must_stop:
                 raise TaskFailure("cannot start: its partner is stopping", types.FAILURE_REASON_START)
         try:

@@ -30,6 +30,8 @@ class PodLink:
         #: The container's main process once it is started and healthy, otherwise 0.
         self.pid = 0
         self.task = Task()
+        #: The addresses of its host name, unless it has a partner.
+        self.own_addresses: list[str] = []
         #: Whether its sharers have been told to stop.
         self.is_closing = False
         #: Whether its container is gone.
@@ -57,6 +59,11 @@ class PodLink:
         elif status.state > types.TASK_STATE_RUNNING:
             link.ended(status.state)
         return link
+
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses of every host name in the pod."""
+        return self.own_addresses if self.partner is None else self.partner.addresses
 
     @property
     def owner(self) -> Task:

@@ -191,6 +191,7 @@ class TaskPreparer:
             task,
             node=self.node(),
             gateway=self._host_gateway,
+            addresses=files.own_addresses(task, dependencies.networks),
             secrets=dependencies.secrets,
             configs=dependencies.configs,
         )

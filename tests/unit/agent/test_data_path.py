@@ -66,6 +66,11 @@ def test_path_mtu_below_the_interface_mtu(monkeypatch: pytest.MonkeyPatch) -> No
     path = DataPath(LocalNode("a", "192.0.2.1", 1450), lambda: ["192.0.2.2", "192.0.2.3"], lambda _local_node: None)
     asyncio.run(path.check())
     assert path.local_node.mtu == 1370
+    # On a slow link, the replies to the next probe come too late.
+    monkeypatch.setattr(data_path, "interface_with", lambda _address: ("eth0", 9000))
+    monkeypatch.setattr(data_path.probe_packets, "path_mtu", lambda _addresses, _largest: {})
+    asyncio.run(path.check())
+    assert path.local_node.mtu == 1370
 
 
 def test_foreign_address_is_refused() -> None:

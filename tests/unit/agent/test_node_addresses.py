@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -46,18 +47,39 @@ def test_wildcard_address_is_not_advertised(address: str) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a network namespace")
-def test_a_joining_host_advertises_its_address_on_the_managers_network() -> None:
-    """Cloud hosts have a default route on a public network, and a cluster on a private one."""
+def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path: Path) -> None:
+    """Cloud hosts have a default route on a public network, and a cluster on a private one, here in its own table."""
+    hosts = "127.0.1.1 many\nfd00::6 many six\n198.18.0.2 public\n10.9.0.5 many\n10.0.0.5 many\n10.0.0.6 own\n"
+    (tmp_path / "hosts").write_text(hosts)
+    (tmp_path / "host.conf").write_text("multi on\n")
     script = """
-        ip link add public up type veth peer name private && ip link set private up
+        mount --bind hosts /etc/hosts && export RESOLV_HOST_CONF=$PWD/host.conf
+        ip link set lo up && ip link add public up type veth peer name private && ip link set private up
         ip address add 198.18.0.2/24 dev public && ip route add default via 198.18.0.1
-        ip address add 10.0.0.6/24 dev private && exec "$@"
+        ip address add 10.0.0.6/32 dev private && ip address add fd00::6/64 dev private nodad
+        ip route add local 10.0.0.5 dev lo src 10.0.0.6 table 52 && ip rule add priority 52 table 52
+        ip address add 10.0.0.5 dev lo && ip rule add priority 99 table local && ip rule delete priority 0
+        ip route add unreachable 10.9.0.5 && exec "$@"
     """
     program = """if True:
-        from orch_agent.daemon.addresses import JoinClusterRequest, node_addresses
-        for manager in ("10.0.0.5", "127.0.0.1", "manager.test"):
-            request = JoinClusterRequest(remote_address=manager)
-            print(node_addresses(request, advertise_default="", listen_default="0.0.0.0").data_path)
+        import socket
+        from orch_agent.daemon.addresses import node_addresses
+        from orch_proto.daemon_pb2 import InitClusterRequest, JoinClusterRequest
+        server = socket.create_server(("", 2377), family=socket.AF_INET6, dualstack_ipv6=True)
+        for remote, advertised, expected in (
+            ("10.0.0.5", "10.0.0.5", "10.0.0.6"),
+            ("127.0.0.1", "127.0.0.1", "198.18.0.2"),
+            ("many", "many", "10.0.0.6"),
+            ("many", "10.9.0.5", "10.0.0.6"),
+            ("many", "[fd00::6]:2377", "fd00::6"),
+            ("six", "six", "fd00::6"),
+            ("public", "10.0.0.5", "10.0.0.6"),
+        ):
+            request = JoinClusterRequest(remote_address=remote)
+            found = node_addresses(request, advertise_default="", listen_default="0.0.0.0", managers=[advertised])
+            assert found.advertise.host == found.data_path == expected, (remote, advertised, found)
+        found = node_addresses(InitClusterRequest(), advertise_default="own", listen_default="0.0.0.0")
+        assert (found.advertise.host, found.data_path) == ("own", "10.0.0.6"), found
     """
-    command = ["unshare", "--net", "sh", "-ec", script, "-", sys.executable, "-c", program]
-    assert subprocess.check_output(command, text=True).split() == ["10.0.0.6", "198.18.0.2", "198.18.0.2"]
+    command = ["unshare", "--net", "--mount", "sh", "-ec", script, "-", sys.executable, "-c", program]
+    subprocess.run(command, cwd=tmp_path, check=True)

@@ -86,4 +86,4 @@ def test_a_partner_that_has_exited_is_named_as_the_cause(tmp_path: Path) -> None
     """Its files are gone with it, which is not what went wrong."""
     (tmp_path / "hostname").write_text("app\n")
     with pytest.raises(TaskFailure, match="is not running"):
-        partner.join_partner(Task(), Task(), tmp_path, 2**22 + 1)
+        partner.join_partner(Task(), [], tmp_path, 2**22 + 1)

@@ -16,7 +16,10 @@ from pathlib import Path, PurePosixPath
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
+from orch_model.network.addressing import by_family
+from orch_model.network.primary import primary_network
 from orch_model.services.container_settings import HOST_GATEWAY, SECRETS_DIRECTORY
+from orch_model.services.modes import is_standalone
 from orch_model.services.secret_variables import data_problem, variable_value
 from orch_model.templates.placeholders import NodeFacts, full_hostname, task_hostname
 from orch_network.dns.upstream import parse_resolv_conf
@@ -45,7 +48,24 @@ class BindFile:
     read_only: bool
 
 
-def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str = "") -> str:
+def own_addresses(task: objects.Task, networks: Mapping[str, objects.Network]) -> list[str]:
+    """Returns the addresses of a task's host name. Routes and published ports lead to the first.
+
+    They are all of one family, because resolvers would put IPv6 first whatever the order in /etc/hosts.
+    """
+    attached = (networks.get(each.network_id) for each in task.networks)
+    primary_id = primary_network(attached, is_standalone=is_standalone(task))
+    ordered = sorted(task.networks, key=lambda each: each.network_id != primary_id)
+    pairs = [by_family(each.addresses) for each in ordered if each.addresses]
+    if not pairs:
+        return []
+    ipv4, ipv6 = zip(*pairs, strict=True)
+    return [address.partition("/")[0] for address in (ipv4 if ipv4[0] else ipv6) if address]
+
+
+def hosts_file(
+    task: objects.Task, own_name: str, gateway: str, host_text: str = "", *, addresses: Sequence[str] = ()
+) -> str:
     """Returns the task's /etc/hosts: the standard entries, the service's extra hosts and the task's own addresses.
 
     Args:
@@ -53,6 +73,7 @@ def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str =
         own_name: the task's hostname.
         gateway: the node's address, which replaces ``host-gateway``.
         host_text: the node's /etc/hosts, which replaces the standard entries with host networking.
+        addresses: those of the hostname.
     """
     on_host = task.spec.container.namespaces.network == "host" and bool(host_text.strip())
     lines = [f"{host_text.rstrip()}\n" if on_host else _LOCAL_HOSTS]
@@ -62,8 +83,7 @@ def hosts_file(task: objects.Task, own_name: str, gateway: str, host_text: str =
     # The first name is the canonical one, which `hostname -f` prints.
     full_name = full_hostname(own_name, task.spec.container.domainname)
     names = " ".join(dict.fromkeys((full_name, own_name, own_name.partition(".")[0])))
-    for attachment in task.networks:
-        lines.extend(f"{address.split('/')[0]}\t{names}\n" for address in attachment.addresses)
+    lines.extend(f"{address}\t{names}\n" for address in addresses)
     known = {name for line in lines for name in line.split()}
     if not task.networks and full_name not in known:
         lines.append(f"{OWN_NAME_ADDRESS}\t{names}\n")
@@ -123,6 +143,7 @@ def write_task_files(
     *,
     node: NodeFacts,
     gateway: str,
+    addresses: Sequence[str],
     secrets: Mapping[str, objects.Secret],
     configs: Mapping[str, objects.Config],
 ) -> list[BindFile]:
@@ -134,7 +155,7 @@ def write_task_files(
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     own_name = task_hostname(task, node)
     plain = {
-        "hosts": hosts_file(task, own_name, gateway, _read_host_file("/etc/hosts")),
+        "hosts": hosts_file(task, own_name, gateway, _read_host_file("/etc/hosts"), addresses=addresses),
         "hostname": f"{own_name}\n",
         "resolv.conf": resolv_conf(task, _read_host_file("/etc/resolv.conf")),
     }

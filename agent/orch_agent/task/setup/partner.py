@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import stat
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -26,15 +27,14 @@ _TUN = os.makedev(10, 200)
 _NO_TUNNEL = (errno.ESRCH, errno.EBADF, errno.EBADFD)
 
 
-def join_partner(task: Task, owner: Task, directory: Path, partner_pid: int) -> None:
+def join_partner(task: Task, addresses: Sequence[str], directory: Path, partner_pid: int) -> None:
     """Gives a sharer the name servers and hosts that its partner has now, and makes the partner's tunnels last.
 
-    Its own host name resolves to the addresses of `owner`, the task that has the pod's network.
+    Its own host name resolves to the pod's `addresses`.
 
     Raises:
         TaskFailure: the partner's files cannot be read, or a tunnel cannot be kept.
     """
-    addresses = [address.partition("/")[0] for each in owner.networks for address in each.addresses]
     if not addresses:
         addresses = [OWN_NAME_ADDRESS]
     own_name = (directory / "hostname").read_bytes()
