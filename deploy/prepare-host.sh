@@ -28,7 +28,7 @@ node_needs=(
 example_needs=(busybox:busybox-static '/usr/lib*/python3.*/http/server.py:python3' redis-check-rdb:redis-tools curl:curl)
 test_needs=(
   conntrack:conntrack prometheus:prometheus promtool:prometheus newuidmap:uidmap slirp4netns:slirp4netns
-  apparmor_parser:apparmor keepalived:keepalived wg-quick:wireguard-tools '/usr/bin/wireguard*:wireguard-go'
+  apparmor_parser:apparmor keepalived:keepalived wg-quick:wireguard-tools wireguard-go:wireguard-go
   docker-registry:docker-registry cc:gcc /usr/include/stdio.h:libc6-dev git:git
   sysctl:procps ping:iputils-ping setcap:libcap2-bin xz:xz-utils debootstrap:debootstrap
   openssl:openssl zsh:zsh fish:fish groff:groff-base etcd:etcd-server etcdctl:etcd-client pebble:pebble

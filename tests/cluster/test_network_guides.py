@@ -129,7 +129,6 @@ def connect_with_wireguard(playground: Playground, hub_file: str, worker_file: s
 def test_nodes_behind_nat_form_a_cluster(tmp_path: Path, busybox: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A large file on a worker arrives through the hub and through the other worker, by route and by port."""
     hub_file, worker_file, init, join = blocks("nat.md")
-    monkeypatch.setenv("WG_QUICK_USERSPACE_IMPLEMENTATION", shutil.which("wireguard") or "wireguard-go")
     monkeypatch.setenv("ORCHD_FORWARDING", "all")
     playground = Playground(f"nat-{os.getpid()}", unique_subnet(4), tmp_path, managers=1, workers=2)
     with running_playground(playground), ExitStack() as stack:

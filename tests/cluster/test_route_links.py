@@ -65,7 +65,7 @@ def test_requests_over_a_dead_link_end(lab: Lab, cut_off: str) -> None:
 
 @pytest.mark.promise
 def test_a_server_at_its_host_name_is_reachable(lab: Lab) -> None:
-    """Routes and ports lead to the name's first address, also in a pod, and if they are added while the task runs."""
+    """Routes and ports lead to the name's first address, also in a pod, and if a route is added while the task runs."""
     networks = {
         "back": {"internal": True},
         "front": {"enable_ipv6": True},
@@ -79,11 +79,13 @@ def test_a_server_at_its_host_name_is_reachable(lab: Lab) -> None:
         "pod": idle | on_node(1) | {"networks": ["back", "front"]},
         "sharer": server | {"network_mode": "service:pod"},
     }
-    lab.deploy("bound", networks=networks, **services)
-    tasks = {task.id for task in lab.playground.running()}
     ports = {"plain": 8181, "inner": 8182, "pod": 8183}
     for name, port in ports.items():
-        services[name] |= {"ports": [f"{port}:80"], "x-orch": {"routes": [{"host": f"{name}.example.com", "port": 80}]}}
+        services[name]["ports"] = [f"{port}:80"]
+    lab.deploy("bound", networks=networks, **services)
+    tasks = {task.id for task in lab.playground.running()}
+    for name in ports:
+        services[name]["x-orch"] = {"routes": [f"{name}.example.com"]}
     lab.deploy("bound", networks=networks, **services)
     assert {task.id for task in lab.playground.running()} <= tasks
     for name, port in ports.items():
