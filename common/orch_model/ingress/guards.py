@@ -47,7 +47,7 @@ def login_host(guard: Guard) -> str:
 def login_service(guard: Guard, services: Iterable[Service]) -> Service | None:
     """Returns the service whose tasks a guard's login leads to, whoever owns it."""
     host = login_host(guard)
-    path = guard.login.removeprefix(host)
+    path = guard.login.removeprefix(host).partition("?")[0]
     matches = [
         (route, service)
         for service in services

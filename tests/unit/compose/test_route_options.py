@@ -7,15 +7,16 @@ import pytest
 from orch_compose.export import export_stack
 from orch_compose.isolated import load_isolated
 from orch_compose.syntax.report import ComposeError
-from orch_manager.api.stacks.changes import route_changes
+from orch_manager.api.stacks.changes import field_changes, route_changes
 from orch_model.ingress.guard_syntax import parse_login, parse_range
+from orch_model.ingress.guards import login_service
 from orch_model.ingress.listing import service_routes
 from orch_model.ingress.one_line import parse_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.rules import invalid_route_reason
 from orch_proto.objects_pb2 import Service
-from orch_proto.types_pb2 import Guard, Route
+from orch_proto.types_pb2 import EndpointSpec, Guard, Route
 from unit.compose.loading import load, service, service_problems
 
 OPTIONS = "port: 80, allow: [10.0.0.0/8, fd00::/8], passwords: users, login: b.test/v?a=b, public: [/x, /y], "
@@ -150,3 +151,18 @@ def test_a_listing_has_the_guard_in_force() -> None:
     (listed,) = service_routes([stored])
     assert listed.options == {"passwords": ["users"], "protocol": ["h2c"]}
     assert listed.summary == "port 80 (passwords, h2c)"
+
+
+def test_a_plan_shows_new_passwords() -> None:
+    """The file reads the same."""
+    old, new = (
+        EndpointSpec(routes=[Route(host="a.test", guard=Guard(passwords="users", passwords_id=each))]) for each in "ab"
+    )
+    (change,) = field_changes(old, new)
+    assert (change.path, change.new_value) == ("x-orch.routes[a.test].passwords", "new content")
+
+
+def test_the_query_of_a_login_is_not_a_part_of_its_path() -> None:
+    """The route may have exactly that path."""
+    stored = Service(spec=service("x-orch: {routes: a.test/verify}"))
+    assert login_service(Guard(login="a.test/verify?group=a"), [stored]) is stored
