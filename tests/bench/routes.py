@@ -5,20 +5,23 @@
 certificate: from the start of `orch deploy` until every node serves a certificate from the ACME server.
 wake: from an idle service's first successful health check to the first response, with 200 requests waiting.
 faults: the lost requests and the longest wait when a node is cut off, or when HAProxy is killed.
-cost: memory and requests per CPU-second with 200 domains. The baseline is a hand-configured HAProxy with one thread,
-whose server is on its loopback interface. Both figures include the kernel's work for the packets that HAProxy sends.
+cost: memory and requests per CPU-second with 200 domains. The baseline is a hand-configured HAProxy on the same node,
+which reaches the same task through the same port of the router. It runs with as many threads as orch's, and with one.
+All figures include the kernel's work for the packets that HAProxy sends.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
@@ -30,13 +33,17 @@ from cluster.pebble import self_signed
 from cluster.playground_driver import wait_for
 from cluster.route_lab import Lab, route_lab, service
 from cluster.web_clients import Site, posting
+from orch_agent.ingress.launcher import BACKENDS_DIRECTORY
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
 HOSTS = [f"d{number}.bench.test" for number in range(200)]
-REQUESTS = 40_000
+REQUESTS = 20_000
+#: The proxies take this many turns in a round, so that a disturbance hits all of them.
+TURNS = 3
 BASELINE = """\
 global
-  nbthread 1
+  nbthread {threads}
+  uid {user_id}
   maxconn 4096
 defaults
   mode http
@@ -45,7 +52,7 @@ defaults
   timeout server 60s
   option forwardfor
 frontend web
-  bind :443 ssl crt certificates alpn h2,http/1.1
+  bind :{port} ssl crt certificates alpn h2,http/1.1
   use_backend %[req.hdr(host),field(1,:),lower]
 """
 
@@ -100,37 +107,68 @@ def faults(lab: Lab, rounds: int) -> None:
         print(f"HAProxy is killed: {tally}")
 
 
+@dataclass(frozen=True)
+class Target:
+    """A host at a proxy."""
+
+    pids: list[int]
+    address: str
+    host: str = HOSTS[100]
+
+
+def task_address(pid: int) -> str | None:
+    """Returns the address at which orch's HAProxy reaches the only task."""
+    text = "".join(path.read_text() for path in Path(f"/proc/{pid}/fd").glob(f"*/{BACKENDS_DIRECTORY}/*.cfg"))
+    found = re.search(r"server \S+ (\S+:\d+) ", text)
+    return found[1] if found else None
+
+
 @contextmanager
-def baseline(lab: Lab) -> Iterator[int]:
-    """Runs HAProxy and the application next to the CA, and yields HAProxy's PID."""
-    folder = lab.playground.folder
-    (folder / "certificates").mkdir()
+def baseline(lab: Lab, port: int, threads: int) -> Iterator[Target]:
+    """Runs a hand-configured HAProxy next to orch's. It has the same user, because no other may reach the task."""
+    folder, node, own = lab.playground.folder, lab.playground.node, lab.haproxies(1)[-1].pid
+    (folder / "certificates").mkdir(exist_ok=True)
     for host in HOSTS:
         path = folder / "certificates" / f"{host}.pem"
-        self_signed(path, path.with_suffix(".pem.key"), f"DNS:{host}")
-    backends = "".join(f"backend {host}\n  server app 127.0.0.1:8080\n" for host in HOSTS)
-    (folder / "haproxy.cfg").write_text(BASELINE + backends)
-    with ExitStack() as stack:
-        for command in (["webapp/webapp"], ["haproxy", "-db", "-f", "haproxy.cfg"]):
-            enter = ["nsenter", f"--net=/proc/{lab.pebble.process.pid}/ns/net"]
-            process = stack.enter_context(subprocess.Popen([*enter, *command], cwd=folder))
-            stack.callback(process.kill)
-        wait_for(Site(HOSTS[-1], lab.pebble.address, path).serial, "the baseline to start")
-        yield process.pid
+        if not path.exists():
+            self_signed(path, path.with_suffix(".pem.key"), f"DNS:{host}")
+    task = wait_for(lambda: task_address(own), "the task's address")
+    main = BASELINE.format(threads=threads, port=port, user_id=Path(f"/proc/{own}").stat().st_uid)
+    (folder / "haproxy.cfg").write_text(main + "".join(f"backend {host}\n  server app {task}\n" for host in HOSTS))
+    command = ["nsenter", f"--net={node.namespace_path}", "haproxy", "-db", "-f", "haproxy.cfg"]
+    probe = ["curl", "-fsk", "--noproxy", "*", "--connect-to", f"::{node.address}:{port}", f"https://{HOSTS[0]}/"]
+    with subprocess.Popen(command, cwd=folder) as process:
+        try:
+            wait_for(lambda: subprocess.run(probe, capture_output=True, check=False).stdout, "the baseline to start")
+            yield Target([process.pid], f"{node.address}:{port}")
+        finally:
+            process.kill()
+
+
+def threads_of(pid: int) -> list[Path]:
+    return list(Path(f"/proc/{pid}/task").iterdir())
 
 
 def cpu_s(pids: list[int]) -> float:
-    fields = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
-    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+    return sum(int((each / "schedstat").read_text().split()[0]) for pid in pids for each in threads_of(pid)) / 1e9
 
 
-def requests_per_cpu_s(address: str, pids: list[int], options: list[str]) -> float:
+def requests_per_cpu_s(target: Target, options: list[str]) -> float:
     """Sends requests whose responses have about 1 kB."""
-    command = ["h2load", f"-n{REQUESTS}", *options, f"-HPadding: {'x' * 800}", f"--connect-to={address}:443"]
-    before_s = cpu_s(pids)
-    output = subprocess.run([*command, f"https://{HOSTS[100]}/"], capture_output=True, text=True, check=True).stdout
+    command = ["h2load", f"-n{REQUESTS}", *options, f"-HPadding: {'x' * 800}", f"--connect-to={target.address}"]
+    before_s = cpu_s(target.pids)
+    output = subprocess.run([*command, f"https://{target.host}/"], capture_output=True, text=True, check=True).stdout
     assert f"status codes: {REQUESTS} 2xx" in output, output
-    return REQUESTS / (cpu_s(pids) - before_s)
+    return REQUESTS / (cpu_s(target.pids) - before_s)
+
+
+def compare(targets: dict[str, Target], rounds: int) -> None:
+    """Prints the rate of each target, and its ratio to that of the first."""
+    for protocol, options in (("HTTP/1.1", ["--h1", "-c32"]), ("HTTP/2", ["-c8", "-m4"])):
+        turns = [[requests_per_cpu_s(each, options) for each in targets.values()] for _ in range(rounds * TURNS)]
+        for index, name in enumerate(targets):
+            rate, ratio = median(turn[index] for turn in turns), median(turn[index] / turn[0] for turn in turns)
+            print(f"{protocol}, {name}: {rate:.0f} requests per CPU-second, ratio {ratio:.2f}")
 
 
 def cost(lab: Lab, rounds: int) -> None:
@@ -141,16 +179,12 @@ def cost(lab: Lab, rounds: int) -> None:
     root.write_bytes(playground.objects(OBJECT_KIND_CLUSTER)[0].cluster.local_ca_pem)
     wait_for(lambda: all(Site(host, address, root).serial() for host in HOSTS), "all certificates", 120)
     own = [process.pid for process in lab.haproxies(1)]
-    with baseline(lab) as other:
-        for protocol, options in (("HTTP/1.1", ["--h1", "-c32"]), ("HTTP/2", ["-c8", "-m4"])):
-            pairs = [
-                (requests_per_cpu_s(address, own, options), requests_per_cpu_s(lab.pebble.address, [other], options))
-                for _ in range(rounds)
-            ]
-            ours, theirs = (median(values) for values in zip(*pairs, strict=True))
-            print(f"{protocol}, requests per CPU-second: {ours:.0f}, baseline {theirs:.0f}, ratio {ours / theirs:.2f}")
+    threads = len(threads_of(own[-1]))
+    with baseline(lab, 8443, threads) as other, baseline(lab, 8444, 1) as single:
+        plain = Target(own, f"{address}:443")
+        compare({f"baseline with {threads} threads": other, "baseline with one": single, "route": plain}, rounds)
         for name, size in (("PSS", pss_bytes), ("RSS", rss_bytes)):
-            ours, theirs = sum(map(size, own)) / 2**20, size(other) / 2**20
+            ours, theirs = sum(map(size, own)) / 2**20, size(other.pids[0]) / 2**20
             print(f"{name} after the load: {ours:.1f} MiB, baseline {theirs:.1f} MiB, ratio {ours / theirs:.2f}")
 
 
