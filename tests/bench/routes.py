@@ -1,6 +1,6 @@
 """Measures routes on three nodes: how long users wait, and what the proxy costs.
 
-    python tests/bench/routes.py [--rounds 3] [--only certificate wake faults cost]
+    python tests/bench/routes.py [--rounds 3] [--only certificate wake faults cost guards]
 
 certificate: from the start of `orch deploy` until every node serves a certificate from the ACME server.
 wake: from an idle service's first successful health check to the first response, with 200 requests waiting.
@@ -8,20 +8,24 @@ faults: the lost requests and the longest wait when a node is cut off, or when H
 cost: memory and requests per CPU-second with 200 domains. The baseline is a hand-configured HAProxy on the same node,
 which reaches the same task through the same port of the router. It runs with as many threads as orch's, and with one.
 All figures include the kernel's work for the packets that HAProxy sends.
+guards: requests per CPU-second with each kind of guard, compared with an open route.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
+import base64
+import json
 import os
-import re
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from ipaddress import ip_network
 from pathlib import Path
 from statistics import median
 
@@ -33,13 +37,17 @@ from cluster.pebble import self_signed
 from cluster.playground_driver import wait_for
 from cluster.route_lab import Lab, route_lab, service
 from cluster.web_clients import Site, posting
-from orch_agent.ingress.launcher import BACKENDS_DIRECTORY
+from orch_agent.ingress.config import SUCCESSOR
+from orch_agent.ingress.launcher import RUNTIME_SOCKET, SUCCESSOR_SOCKET
+from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
 HOSTS = [f"d{number}.bench.test" for number in range(200)]
 REQUESTS = 20_000
 #: The proxies take this many turns in a round, so that a disturbance hits all of them.
 TURNS = 3
+ACCOUNT = "ann:a-long-password-for-a-benchmark"
+ON_FIRST_NODE = {"deploy": {"placement": {"constraints": ["node.hostname == node-1"]}}}
 BASELINE = """\
 global
   nbthread {threads}
@@ -114,29 +122,34 @@ class Target:
     pids: list[int]
     address: str
     host: str = HOSTS[100]
+    options: tuple[str, ...] = ()
+    requests: int = REQUESTS
 
 
-def task_address(pid: int) -> str | None:
+async def task_address(directory: Path) -> str | None:
     """Returns the address at which orch's HAProxy reaches the only task."""
-    text = "".join(path.read_text() for path in Path(f"/proc/{pid}/fd").glob(f"*/{BACKENDS_DIRECTORY}/*.cfg"))
-    found = re.search(r"server \S+ (\S+:\d+) ", text)
-    return found[1] if found else None
+    api = await RuntimeApi.connect(directory / RUNTIME_SOCKET)
+    assert api is not None
+    with closing(api):
+        await api.do("prompt")
+        return next((each.address for each in await api.servers() if each.weight and each.backend != SUCCESSOR), None)
 
 
 @contextmanager
 def baseline(lab: Lab, port: int, threads: int) -> Iterator[Target]:
     """Runs a hand-configured HAProxy next to orch's. It has the same user, because no other may reach the task."""
-    folder, node, own = lab.playground.folder, lab.playground.node, lab.haproxies(1)[-1].pid
+    folder, node = lab.playground.folder, lab.playground.node
+    directory = node.run_dir / "ingress"
     (folder / "certificates").mkdir(exist_ok=True)
     for host in HOSTS:
         path = folder / "certificates" / f"{host}.pem"
         if not path.exists():
             self_signed(path, path.with_suffix(".pem.key"), f"DNS:{host}")
-    task = wait_for(lambda: task_address(own), "the task's address")
-    main = BASELINE.format(threads=threads, port=port, user_id=Path(f"/proc/{own}").stat().st_uid)
+    task = wait_for(lambda: asyncio.run(task_address(directory)), "the task's address")
+    main = BASELINE.format(threads=threads, port=port, user_id=(directory / SUCCESSOR_SOCKET).stat().st_uid)
     (folder / "haproxy.cfg").write_text(main + "".join(f"backend {host}\n  server app {task}\n" for host in HOSTS))
     command = ["nsenter", f"--net={node.namespace_path}", "haproxy", "-db", "-f", "haproxy.cfg"]
-    probe = ["curl", "-fsk", "--noproxy", "*", "--connect-to", f"::{node.address}:{port}", f"https://{HOSTS[0]}/"]
+    probe = ["curl", "-fskm5", "--noproxy", "*", "--connect-to", f"::{node.address}:{port}", f"https://{HOSTS[0]}/"]
     with subprocess.Popen(command, cwd=folder) as process:
         try:
             wait_for(lambda: subprocess.run(probe, capture_output=True, check=False).stdout, "the baseline to start")
@@ -155,11 +168,12 @@ def cpu_s(pids: list[int]) -> float:
 
 def requests_per_cpu_s(target: Target, options: list[str]) -> float:
     """Sends requests whose responses have about 1 kB."""
-    command = ["h2load", f"-n{REQUESTS}", *options, f"-HPadding: {'x' * 800}", f"--connect-to={target.address}"]
+    command = ["h2load", f"-n{target.requests}", *options, f"-HPadding: {'x' * 800}", f"--connect-to={target.address}"]
+    command += [*target.options, f"https://{target.host}/"]
     before_s = cpu_s(target.pids)
-    output = subprocess.run([*command, f"https://{target.host}/"], capture_output=True, text=True, check=True).stdout
-    assert f"status codes: {REQUESTS} 2xx" in output, output
-    return REQUESTS / (cpu_s(target.pids) - before_s)
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
+    assert f"status codes: {target.requests} 2xx" in output, output
+    return target.requests / (cpu_s(target.pids) - before_s)
 
 
 def compare(targets: dict[str, Target], rounds: int) -> None:
@@ -174,7 +188,7 @@ def compare(targets: dict[str, Target], rounds: int) -> None:
 def cost(lab: Lab, rounds: int) -> None:
     playground = lab.playground
     wait_for(lambda: not lab.haproxies(1), "no HAProxy without routes")
-    lab.deploy("cost", web=service(*HOSTS) | {"deploy": {"placement": {"constraints": ["node.hostname == node-1"]}}})
+    lab.deploy("cost", web=service(*HOSTS) | ON_FIRST_NODE)
     root, address = playground.folder / "local-ca.pem", str(playground.node.address)
     root.write_bytes(playground.objects(OBJECT_KIND_CLUSTER)[0].cluster.local_ca_pem)
     wait_for(lambda: all(Site(host, address, root).serial() for host in HOSTS), "all certificates", 120)
@@ -188,13 +202,31 @@ def cost(lab: Lab, rounds: int) -> None:
             print(f"{name} after the load: {ours:.1f} MiB, baseline {theirs:.1f} MiB, ratio {ours / theirs:.2f}")
 
 
+def guards(lab: Lab, rounds: int) -> None:
+    playground = lab.playground
+    kinds: dict[str, dict[str, object]] = {
+        "open": {},
+        "allow": {"allow": [str(ip_network(f"{playground.node.address}/16", strict=False))]},
+        "passwords": {"passwords": "users"},
+        "login": {"login": "open.example.com/verify"},
+    }
+    web = service(*({"host": f"{kind}.example.com", **guard} for kind, guard in kinds.items())) | ON_FIRST_NODE
+    secrets = {"users": {"file": playground.file(f"{ACCOUNT}\n")}}
+    playground.deploy("guards", json.dumps({"services": {"web": web}, "secrets": secrets}), limit_s=150)
+    for kind in kinds:
+        lab.sites(f"{kind}.example.com")
+    pids, address = [lab.haproxies(1)[-1].pid], f"{playground.node.address}:443"
+    options = (f"-HAuthorization: Basic {base64.b64encode(ACCOUNT.encode()).decode()}",)
+    compare({kind: Target(pids, address, f"{kind}.example.com", options, REQUESTS // 4) for kind in kinds}, rounds)
+
+
 def rss_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def main() -> None:
     """Runs the benchmark."""
-    parts = {part.__name__: part for part in (certificate, wake, faults, cost)}
+    parts = {part.__name__: part for part in (certificate, wake, faults, cost, guards)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))

@@ -62,7 +62,8 @@ _IS_GRPC: Final = "{ req.hdr(content-type) -m beg application/grpc }"
 #: The longest chain of trusted proxies.
 _HOPS: Final = 4
 _FORWARDED: Final = "".join(
-    f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if trusted\n" for hop in range(1, _HOPS + 1)
+    f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if from_proxy trusted\n"
+    for hop in range(1, _HOPS + 1)
 )
 #: Headers from which frameworks take the client's address, scheme or host. CGI turns "Proxy" into HTTP_PROXY.
 #: Many frameworks do not tell "-" from other punctuation.
@@ -128,6 +129,13 @@ core.register_action("hold", {"http-req"}, function(txn)
 end)
 """.replace("HOLDING_MAP", HOLDING_MAP).replace("STOPPED", STOPPED)
 
+
+def _route_has(field: int, start: str = "[^:]") -> str:
+    """Returns a test of a field of the route's entry. Unlike with ``field()``, HAProxy caches the result."""
+    return f"var(txn.route) -m reg ^{'[^:]*:' * (field - 1)}{start}"
+
+
+# Every request pays for the first test of each condition, so that is the one that is cheap and rarely true.
 _MAIN: Final = rf"""
 global
   fd-hard-limit 50000
@@ -164,8 +172,9 @@ frontend web from clients
   log ring@{LOG_RING} len 4096 local0 notice
   log-format "access {" ".join(ACCESS_FIELDS.values())}"
   acl trusted var(txn.client),map_ip({TRUSTED_MAP}) -m found
+  acl from_proxy var(txn.from_proxy) -m found
 CLIENT_ACLS
-  acl challenge path_reg ^/[.]well-known/acme-challenge/[-_A-Za-z0-9]{{22,128}}$
+  acl challenge var(txn.path) -m reg ^/[.]well-known/acme-challenge/[-_A-Za-z0-9]{{22,128}}$
 
   # Counts each client's connections and open requests.
   stick-table type ipv6 size 100k expire 10s store conn_cur
@@ -185,9 +194,9 @@ CLIENT_ACLS
   http-request set-var(txn.proto) str(http)
   http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" {front_rules.BALANCED_HTTPS_PORT} }}
   http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
-if trusted {{ req.hdr(x-forwarded-proto,-1) -i http https }}
+if from_proxy {{ req.hdr(x-forwarded-proto,-1) -i http https }}
 {_FORWARDED}
-  http-request track-sc1 var(txn.client),ipmask(32,64) unless trusted
+  http-request track-sc1 var(txn.client),ipmask(32,64) unless from_proxy trusted
   http-request return status 429 content-type text/plain string "too many open requests\n" \
 if {{ sc1_conn_cur gt CROWD }}
   http-request return status 400 content-type text/plain string "invalid host\n" \
@@ -196,13 +205,14 @@ unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
   http-request set-var(txn.path) path
 
   # Any client can send these names, although no public DNS has them.
-  acl for_localhost var(txn.host) -m reg (^|[.])localhost$
+  http-request set-var(txn.zone) var(txn.host),field(-1,.) if {{ var(txn.host) -m end localhost internal }}
+  acl for_localhost var(txn.zone) -m str localhost
   http-request return status 403 content-type text/plain \
 string "names in .localhost answer only the node itself; use another name, or set orchd's --local-clients\n" \
 if for_localhost !local_source || for_localhost !local_client || for_localhost balanced
   http-request return status 403 content-type text/plain \
 string "names in .internal answer only private addresses; use another name, or set orchd's --local-clients\n" \
-if {{ var(txn.host) -m reg (^|[.])internal$ }} !local_client !private_client
+if {{ var(txn.zone) -m str internal }} !local_client !private_client
 
   http-request set-var(txn.key) var(txn.host)
   http-request set-var(txn.key) var(txn.host),regsub(^[^.]+,*) unless {{ var(txn.host),map({HOSTS_MAP}) -m found }}
@@ -218,7 +228,7 @@ unless {{ var(txn.route) -m found }}
   default_backend successor
   # This also applies to the proxy's own responses. An entry from 0.1.0 may have another field in this place.
   http-after-response set-header Strict-Transport-Security %[var(txn.route),field(6,:)] \
-if {{ var(txn.route),field(6,:) -m beg max-age= }} {{ var(txn.proto) -m str https }}
+if {{ {_route_has(6, "max-age=")} }} {{ var(txn.proto) -m str https }}
 
 # It only holds the table. An agent would take a further backend for that of a route.
 frontend {TIMES_TABLE} from clients
@@ -254,9 +264,9 @@ defaults route
   srvtcpka-cnt 3
   http-error {error_pages.DOWN}
   acl from_proxy var(txn.from_proxy) -m found
-  acl redirects var(txn.route),field(3,:) -m len 1:
-  acl strips var(txn.route),field(4,:) -m len 1:
-  http-request redirect prefix https://%[var(txn.host)] code 308 if !redirects {{ var(txn.proto) -m str http }}
+  acl redirects {_route_has(3)}
+  acl strips {_route_has(4)}
+  http-request redirect prefix https://%[var(txn.host)] code 308 if {{ var(txn.proto) -m str http }} !redirects
   http-request set-var(txn.started) date(0,ms)
   http-request set-var(txn.hold) be_name,map({HOLDING_MAP}) if !redirects
   http-request deny deny_status 503 if {{ var(txn.hold) -m found }} {{ be_conn gt CROWD }}
@@ -279,8 +289,9 @@ if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
   http-request del-header Connection if {{ req.hdr(connection) -i -m beg x- }}
   http-request del-header Upgrade if {{ req.hdr(upgrade) -i -m beg h2 }}
-  http-request add-header X-Real-IP %[var(txn.client)]
-  http-request add-header X-Forwarded-For %[var(txn.client)]
+  # Turning an address into text is slow, so the second header reuses it.
+  http-request add-header X-Real-IP %[var(txn.client),lower,set-var(req.client)]
+  http-request add-header X-Forwarded-For %[var(req.client)]
   http-request add-header X-Forwarded-Proto https
   http-request add-header X-Forwarded-Host %[req.fhdr(host)]
   http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]

@@ -33,7 +33,7 @@ acl has_source src -m found
   http-request allow if !has_source"""
 
 #: The frontend's last rules for requests. Those for an open host pass only the first.
-CHECK: Final = rf"""http-request allow unless {{ var(txn.route),field(3,@) -m len 1: }}
+CHECK: Final = rf"""http-request allow if {{ var(txn.route) -m reg ^[^@]*(@[^@]*)?$ }}
   http-request redirect prefix https://%[var(txn.host)] code 308 if {{ var(txn.proto) -m str http }}
   http-request set-var(txn.guard) var(txn.route),field(3,@)
   http-request set-var(txn.parts) var(txn.guard),concat(/parts),{_LOOKUP}

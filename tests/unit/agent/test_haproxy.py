@@ -319,6 +319,11 @@ async def test_private_names_answer_only_their_clients(rig: Rig) -> None:
             assert [each.status for each in responses] == expected, client
     stranger = {"X-Forwarded-For": "203.0.113.9", "CF-Connecting-IP": "127.0.0.1"}
     assert (await rig.ask("a.internal.test/", stranger | {"Host": "A.LocalHost.:443"})).status == 403
+    connection = await rig.connect("a.internal.test")
+    for zone in ("localhost", "internal"):
+        for status, forms in ((403, ("{}", ".{}", "{}..", "a..{}", "a.b.{}:1")), (404, ("a{}", "a.b-{}", "{}.a", "."))):
+            for host in (form.format(zone) for form in forms):
+                assert (await connection.ask("/", stranger | {"Host": host})).status == status, host
     assert (await rig.ask("a.internal.test/", stranger)).seen["headers"]["cf-connecting-ip"] == "203.0.113.9"
 
 
