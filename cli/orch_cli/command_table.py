@@ -196,6 +196,14 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ca": Subcommand("route:CA", "Print the root certificate of the local CA, for clients to trust"),
         },
     ),
+    "domain": CommandGroup(
+        "Manage DNS zones, for certificates of wildcards and private hosts",
+        {
+            "dns": Subcommand("domain:DNS", "Set the DNS provider of a zone, and its credentials"),
+            "ls": Subcommand("domain:LS", "List DNS zones", aliases=("list",)),
+            "rm": Subcommand("domain:RM", "Remove a DNS zone and its credentials", aliases=("remove",)),
+        },
+    ),
     "secret": CommandGroup(
         "Manage secrets",
         {

@@ -25,7 +25,17 @@ from orch_model.status.problem import ClusterProblem
 from orch_model.status.route_problems import NO_INGRESS, route_problems, serving_nodes
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
-from orch_proto.control_pb2 import ClusterInfoResponse, Filter, ListTrafficRequest, RouteTraffic
+from orch_proto.control_pb2 import (
+    ClusterInfoResponse,
+    DnsZoneSummary,
+    Filter,
+    ListDnsZonesRequest,
+    ListTrafficRequest,
+    RemoveDnsZoneRequest,
+    RouteTraffic,
+    SetDnsZoneRequest,
+    SetExternalAccountRequest,
+)
 from orch_proto.node_pb2 import NodeCall, RoutesServedCall, UsageCall
 from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import NotFound, rpc_errors
@@ -142,6 +152,47 @@ class Routes:
             return root.decode()
         advice = "it is created for the first route; deploy a service with `x-orch: {routes: [shop.localhost]}`"
         raise NotFound("cannot export the root of the local CA", "there is none yet", advice)
+
+    async def set_dns_zone(self, name: str, provider: str, options: Mapping[str, str]) -> None:
+        """Makes the CA validate the hosts in a zone through DNS. Their failed orders are repeated at once.
+
+        Args:
+            name: a domain in lower case, which includes all names below it.
+            provider: a provider of dns-lexicon, or ``cname`` if CNAMEs lead the challenges into another zone.
+            options: the provider's options, such as ``auth_token``. No call returns them.
+
+        Raises:
+            InvalidArgument: the provider or an option is unknown, or the leader cannot sign in with them.
+        """
+        request = SetDnsZoneRequest(name=name, provider=provider, options=options)
+        timeout_s = (defaults.DNS_SIGN_IN_TIMEOUT_MS + defaults.RPC_TIMEOUT_MS) / 1000
+        with rpc_errors("set the DNS zone"):
+            await self._connection.control.SetDnsZone(request, timeout=timeout_s)
+
+    async def dns_zones(self) -> builtins.list[DnsZoneSummary]:
+        """Returns the zones without their credentials, ordered by name."""
+        with rpc_errors("list the DNS zones"):
+            return list((await self._connection.control.ListDnsZones(ListDnsZonesRequest())).zones)
+
+    async def remove_dns_zone(self, name: str, *, force: bool = False) -> None:
+        """Removes a zone with its credentials. Its hosts keep their certificates until those expire.
+
+        Raises:
+            NotFound: there is no such zone.
+            FailedPrecondition: routes use it, and `force` is not set.
+        """
+        with rpc_errors("remove the DNS zone"):
+            await self._connection.control.RemoveDnsZone(RemoveDnsZoneRequest(name=name, force=force))
+
+    async def set_external_account(self, key_id: str, hmac_key: str) -> None:
+        """Stores the external account binding that some CAs require. Two empty strings remove it.
+
+        Raises:
+            InvalidArgument: one of them is missing, or the key is not in Base64.
+        """
+        request = SetExternalAccountRequest(key_id=key_id, hmac_key=hmac_key)
+        with rpc_errors("set the external account"):
+            await self._connection.control.SetExternalAccount(request)
 
     async def history(
         self, service_id: str, span_ms: int = defaults.USAGE_FINE_KEPT_MS, *, steps: int = 60, wait_ms: int = 0

@@ -16,6 +16,7 @@ from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 ACME_OFF: Final = "off"
 #: In a manager's environment, it replaces the default directory.
 ACME_DIRECTORY_VARIABLE: Final = "ORCH_ACME_DIRECTORY"
+EXTERNAL_ACCOUNT_ADVICE: Final = "copy the key ID and the HMAC key from your account at the CA"
 #: Sets orchd's --local-clients. A playground names its host there.
 LOCAL_CLIENTS_VARIABLE: Final = "ORCHD_LOCAL_CLIENTS"
 
@@ -49,3 +50,15 @@ def cluster_problems(spec: ClusterSpec) -> Iterator[str]:
     yield from _ingress_problems(spec.ingress)
     if problem := port_problem(spec.network.data_path_port):
         yield problem
+
+
+def external_account_problem(key_id: str, hmac_key: str) -> str:
+    """Returns what is wrong with an external account binding, without quoting it. Both parts may be empty."""
+    if not key_id and not hmac_key:
+        return ""
+    if not re.fullmatch(r"[!-~]+", key_id):
+        return "the external account's key ID is not valid"
+    key = hmac_key.strip().rstrip("=")
+    if not re.fullmatch(r"[-+/\w]{16,}", key, re.ASCII) or len(key) % 4 == 1:
+        return "the external account's key is too short, or is not in Base64"
+    return ""

@@ -63,13 +63,13 @@ def prepare_child(timeout_ms: int, library: ModuleType) -> None:
         os.setresuid(_NOBODY, 0, 0)  # access(2) checks the real user
         user = _NOBODY if all(os.access(module.__file__ or "", os.R_OK) for module in (os, library)) else 0
         os.setresuid(user, user, user)
-    threading.Thread(target=_exit_with_manager, daemon=True).start()
+    threading.Thread(target=_exit_with_manager, args=(sys.stdout.fileno(),), daemon=True).start()
 
 
-def _exit_with_manager() -> None:
+def _exit_with_manager(output: int) -> None:
     """Waits until nobody can read the output. An order that went on would use up the CA's limits for nothing."""
     poller = select.poll()
-    poller.register(sys.stdout, select.POLLHUP)
+    poller.register(output, select.POLLHUP)
     poller.poll()
     os._exit(1)
 

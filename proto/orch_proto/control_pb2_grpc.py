@@ -206,6 +206,26 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.RemoveLoginRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.RemoveLoginResponse.FromString,
                 _registered_method=True)
+        self.SetDnsZone = channel.unary_unary(
+                '/orch.v1.Control/SetDnsZone',
+                request_serializer=orch__proto_dot_control__pb2.SetDnsZoneRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.SetDnsZoneResponse.FromString,
+                _registered_method=True)
+        self.ListDnsZones = channel.unary_unary(
+                '/orch.v1.Control/ListDnsZones',
+                request_serializer=orch__proto_dot_control__pb2.ListDnsZonesRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ListDnsZonesResponse.FromString,
+                _registered_method=True)
+        self.RemoveDnsZone = channel.unary_unary(
+                '/orch.v1.Control/RemoveDnsZone',
+                request_serializer=orch__proto_dot_control__pb2.RemoveDnsZoneRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.RemoveDnsZoneResponse.FromString,
+                _registered_method=True)
+        self.SetExternalAccount = channel.unary_unary(
+                '/orch.v1.Control/SetExternalAccount',
+                request_serializer=orch__proto_dot_control__pb2.SetExternalAccountRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.SetExternalAccountResponse.FromString,
+                _registered_method=True)
         self.AddDestination = channel.unary_unary(
                 '/orch.v1.Control/AddDestination',
                 request_serializer=orch__proto_dot_control__pb2.AddDestinationRequest.SerializeToString,
@@ -522,6 +542,32 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetDnsZone(self, request, context):
+        """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListDnsZones(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveDnsZone(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetExternalAccount(self, request, context):
+        """Binds the cluster's ACME account to an account at the CA. An empty request removes the stored binding.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AddDestination(self, request, context):
         """Adds a destination for notifications. Adding a URL again changes nothing.
         """
@@ -809,6 +855,26 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveLogin,
                     request_deserializer=orch__proto_dot_control__pb2.RemoveLoginRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.RemoveLoginResponse.SerializeToString,
+            ),
+            'SetDnsZone': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetDnsZone,
+                    request_deserializer=orch__proto_dot_control__pb2.SetDnsZoneRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.SetDnsZoneResponse.SerializeToString,
+            ),
+            'ListDnsZones': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListDnsZones,
+                    request_deserializer=orch__proto_dot_control__pb2.ListDnsZonesRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ListDnsZonesResponse.SerializeToString,
+            ),
+            'RemoveDnsZone': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveDnsZone,
+                    request_deserializer=orch__proto_dot_control__pb2.RemoveDnsZoneRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.RemoveDnsZoneResponse.SerializeToString,
+            ),
+            'SetExternalAccount': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetExternalAccount,
+                    request_deserializer=orch__proto_dot_control__pb2.SetExternalAccountRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.SetExternalAccountResponse.SerializeToString,
             ),
             'AddDestination': grpc.unary_unary_rpc_method_handler(
                     servicer.AddDestination,
@@ -1814,6 +1880,114 @@ class Control:
             '/orch.v1.Control/RemoveLogin',
             orch__proto_dot_control__pb2.RemoveLoginRequest.SerializeToString,
             orch__proto_dot_control__pb2.RemoveLoginResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetDnsZone(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/SetDnsZone',
+            orch__proto_dot_control__pb2.SetDnsZoneRequest.SerializeToString,
+            orch__proto_dot_control__pb2.SetDnsZoneResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListDnsZones(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListDnsZones',
+            orch__proto_dot_control__pb2.ListDnsZonesRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ListDnsZonesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveDnsZone(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/RemoveDnsZone',
+            orch__proto_dot_control__pb2.RemoveDnsZoneRequest.SerializeToString,
+            orch__proto_dot_control__pb2.RemoveDnsZoneResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetExternalAccount(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/SetExternalAccount',
+            orch__proto_dot_control__pb2.SetExternalAccountRequest.SerializeToString,
+            orch__proto_dot_control__pb2.SetExternalAccountResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -93,6 +93,12 @@ class ControlStub:
     """Stores the cluster's login for a registry, in place of an earlier one."""
     ListLogins: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]
     RemoveLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveLoginRequest, _control_pb2.RemoveLoginResponse]
+    SetDnsZone: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetDnsZoneRequest, _control_pb2.SetDnsZoneResponse]
+    """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one."""
+    ListDnsZones: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListDnsZonesRequest, _control_pb2.ListDnsZonesResponse]
+    RemoveDnsZone: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveDnsZoneRequest, _control_pb2.RemoveDnsZoneResponse]
+    SetExternalAccount: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetExternalAccountRequest, _control_pb2.SetExternalAccountResponse]
+    """Binds the cluster's ACME account to an account at the CA. An empty request removes the stored binding."""
     AddDestination: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]
     """Adds a destination for notifications. Adding a URL again changes nothing."""
     ListDestinations: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]
@@ -184,6 +190,12 @@ class ControlAsyncStub(ControlStub):
     """Stores the cluster's login for a registry, in place of an earlier one."""
     ListLogins: _aio.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]  # type: ignore[assignment]
     RemoveLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveLoginRequest, _control_pb2.RemoveLoginResponse]  # type: ignore[assignment]
+    SetDnsZone: _aio.UnaryUnaryMultiCallable[_control_pb2.SetDnsZoneRequest, _control_pb2.SetDnsZoneResponse]  # type: ignore[assignment]
+    """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one."""
+    ListDnsZones: _aio.UnaryUnaryMultiCallable[_control_pb2.ListDnsZonesRequest, _control_pb2.ListDnsZonesResponse]  # type: ignore[assignment]
+    RemoveDnsZone: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveDnsZoneRequest, _control_pb2.RemoveDnsZoneResponse]  # type: ignore[assignment]
+    SetExternalAccount: _aio.UnaryUnaryMultiCallable[_control_pb2.SetExternalAccountRequest, _control_pb2.SetExternalAccountResponse]  # type: ignore[assignment]
+    """Binds the cluster's ACME account to an account at the CA. An empty request removes the stored binding."""
     AddDestination: _aio.UnaryUnaryMultiCallable[_control_pb2.AddDestinationRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
     """Adds a destination for notifications. Adding a URL again changes nothing."""
     ListDestinations: _aio.UnaryUnaryMultiCallable[_control_pb2.ListDestinationsRequest, _control_pb2.DestinationsResponse]  # type: ignore[assignment]
@@ -476,6 +488,36 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveLoginRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveLoginResponse, _abc.Awaitable[_control_pb2.RemoveLoginResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def SetDnsZone(
+        self,
+        request: _control_pb2.SetDnsZoneRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.SetDnsZoneResponse, _abc.Awaitable[_control_pb2.SetDnsZoneResponse]]:
+        """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one."""
+
+    @_abc_1.abstractmethod
+    def ListDnsZones(
+        self,
+        request: _control_pb2.ListDnsZonesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListDnsZonesResponse, _abc.Awaitable[_control_pb2.ListDnsZonesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveDnsZone(
+        self,
+        request: _control_pb2.RemoveDnsZoneRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RemoveDnsZoneResponse, _abc.Awaitable[_control_pb2.RemoveDnsZoneResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def SetExternalAccount(
+        self,
+        request: _control_pb2.SetExternalAccountRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.SetExternalAccountResponse, _abc.Awaitable[_control_pb2.SetExternalAccountResponse]]:
+        """Binds the cluster's ACME account to an account at the CA. An empty request removes the stored binding."""
 
     @_abc_1.abstractmethod
     def AddDestination(

@@ -610,6 +610,7 @@ class Cluster(_message.Message):
     PAGE_SESSIONS_FIELD_NUMBER: _builtins.int
     LOCAL_CA_PEM_FIELD_NUMBER: _builtins.int
     ACME_THUMBPRINT_FIELD_NUMBER: _builtins.int
+    ACME_EAB_ID_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     TEAMS_FIELD_NUMBER: _builtins.int
     UPGRADE_NOTES_FIELD_NUMBER: _builtins.int
@@ -626,6 +627,8 @@ class Cluster(_message.Message):
     """The root of the local CA for routes. Empty until the first route."""
     acme_thumbprint: _builtins.str
     """The thumbprint of the ACME account's key (RFC 7638), with which nodes answer HTTP-01 challenges."""
+    acme_eab_id: _builtins.str
+    """The key ID of the external account that the ACME account is bound to. IssuerKeys has the key."""
     fault: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Faults" in docs/internals/manager.md."""
     backups_paused_since_unix_ms: _builtins.int
@@ -678,6 +681,7 @@ class Cluster(_message.Message):
         page_sessions: _abc.Iterable[Global___PageSession] | None = ...,
         local_ca_pem: _builtins.bytes = ...,
         acme_thumbprint: _builtins.str = ...,
+        acme_eab_id: _builtins.str = ...,
         fault: _builtins.str = ...,
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
         upgrade_notes: Global___UpgradeNotes | None = ...,
@@ -686,7 +690,7 @@ class Cluster(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec", "upgrade_notes", b"upgrade_notes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "fault", b"fault", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "page_sessions", b"page_sessions", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3310,22 +3314,59 @@ class IssuerKeys(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class DnsZonesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___DnsZone: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___DnsZone | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     ACME_ACCOUNT_KEY_PEM_FIELD_NUMBER: _builtins.int
     LOCAL_CA_KEY_PEM_FIELD_NUMBER: _builtins.int
     ACCEPTED_DIRECTORY_FIELD_NUMBER: _builtins.int
     NEW_ORDERS_FIELD_NUMBER: _builtins.int
+    DNS_ZONES_FIELD_NUMBER: _builtins.int
+    DNS_REVISION_FIELD_NUMBER: _builtins.int
+    CHALLENGE_RECORDS_FIELD_NUMBER: _builtins.int
+    ACME_EAB_KEY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     acme_account_key_pem: _builtins.bytes
     local_ca_key_pem: _builtins.bytes
     accepted_directory: _builtins.str
     """The directory whose terms were accepted last."""
+    dns_revision: _builtins.int
+    """Counts the changes of the zones."""
+    acme_eab_key: _builtins.str
+    """The HMAC key of the external account, in Base64url."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def new_orders(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewOrder]:
         """Oldest first, as far as they count against the limit."""
+
+    @_builtins.property
+    def dns_zones(self) -> _containers.MessageMap[_builtins.str, Global___DnsZone]:
+        """By name. The hosts in them are validated with DNS-01."""
+
+    @_builtins.property
+    def challenge_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChallengeRecord]:
+        """Oldest first."""
 
     def __init__(
         self,
@@ -3336,14 +3377,97 @@ class IssuerKeys(_message.Message):
         local_ca_key_pem: _builtins.bytes = ...,
         accepted_directory: _builtins.str = ...,
         new_orders: _abc.Iterable[Global___NewOrder] | None = ...,
+        dns_zones: _abc.Mapping[_builtins.str, Global___DnsZone] | None = ...,
+        dns_revision: _builtins.int = ...,
+        challenge_records: _abc.Iterable[Global___ChallengeRecord] | None = ...,
+        acme_eab_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_directory", b"accepted_directory", "acme_account_key_pem", b"acme_account_key_pem", "id", b"id", "local_ca_key_pem", b"local_ca_key_pem", "meta", b"meta", "new_orders", b"new_orders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_directory", b"accepted_directory", "acme_account_key_pem", b"acme_account_key_pem", "acme_eab_key", b"acme_eab_key", "challenge_records", b"challenge_records", "dns_revision", b"dns_revision", "dns_zones", b"dns_zones", "id", b"id", "local_ca_key_pem", b"local_ca_key_pem", "meta", b"meta", "new_orders", b"new_orders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___IssuerKeys: _TypeAlias = IssuerKeys  # noqa: Y015
+
+@_typing.final
+class DnsZone(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class OptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    UPDATED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
+    """A provider of dns-lexicon, or "cname"."""
+    updated_at_unix_ms: _builtins.int
+    @_builtins.property
+    def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """All of them count as credentials."""
+
+    def __init__(
+        self,
+        *,
+        provider: _builtins.str = ...,
+        options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        updated_at_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "provider", b"provider", "updated_at_unix_ms", b"updated_at_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DnsZone: _TypeAlias = DnsZone  # noqa: Y015
+
+@_typing.final
+class ChallengeRecord(_message.Message):
+    """A TXT record that an order may have created, and that is not deleted yet."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ZONE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    CREATED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    zone: _builtins.str
+    name: _builtins.str
+    value: _builtins.str
+    created_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        zone: _builtins.str = ...,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        created_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "name", b"name", "value", b"value", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChallengeRecord: _TypeAlias = ChallengeRecord  # noqa: Y015
 
 @_typing.final
 class Login(_message.Message):

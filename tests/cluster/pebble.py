@@ -77,25 +77,31 @@ class Pebble:
 
 
 @contextmanager
-def running_pebble(playground: Playground, lifetime_s: int = 7200) -> Iterator[Pebble]:
-    """Makes a new CA the playground's ACME directory, within a block. It is in no partition, and outlives any node."""
+def running_pebble(
+    playground: Playground, lifetime_s: int = 7200, *, resolver: str = "", eab_key: str = ""
+) -> Iterator[Pebble]:
+    """Makes a new CA the playground's ACME directory, within a block. It is in no partition, and outlives any node.
+
+    With a ``resolver``, it asks that server and validates every order. With an ``eab_key``, it requires the external
+    account ``tests``.
+    """
     if shutil.which("pebble-challtestsrv") is None:
         pytest.skip("pebble is missing (Debian: pebble)")
     layout = playground.layout
     host = replace(playground.node, address=layout.subnet[9], namespace=f"orch-{layout.name}-ca", port="ca")
     address, folder = str(host.address), Path(tempfile.mkdtemp(prefix="pebble", dir=playground.folder))
     port = next(_ACME_PORTS)
-    _write_settings(folder, address, port, lifetime_s)
+    _write_settings(folder, address, port, lifetime_s, eab_key)
+    env = {"PATH": os.environ["PATH"], "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0" if resolver else "50"}
+    dns_server = f"{resolver}:53" if resolver else f"127.0.0.1:{_DNS_PORT}"
     with ExitStack() as stack:
         stack.callback(network.remove_node, host)
         network.create_node(layout, host)
 
         def start(*command: str) -> subprocess.Popen[bytes]:
-            enter, env = ("nsenter", f"--net={host.namespace_path}"), {"PATH": os.environ["PATH"]}
+            enter = ("nsenter", f"--net={host.namespace_path}")
             with (folder / f"{command[0]}.log").open("wb") as log:
-                process = subprocess.Popen(
-                    [*enter, *command], cwd=folder, env=env | {"PEBBLE_VA_NOSLEEP": "1"}, stdout=log, stderr=log
-                )
+                process = subprocess.Popen([*enter, *command], cwd=folder, env=env, stdout=log, stderr=log)
             stack.enter_context(process)
             stack.callback(process.kill)
             return process
@@ -103,7 +109,7 @@ def running_pebble(playground: Playground, lifetime_s: int = 7200) -> Iterator[P
         unused = ("-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6=")
         ports = (f"-dns01=:{_DNS_PORT}", f"-management=:{_DNS_MANAGEMENT_PORT}")
         start("pebble-challtestsrv", *unused, *ports, f"-defaultIPv4={playground.nodes[-1].address}")
-        pebble = Pebble(address, folder, start("pebble", "-config=pebble.json", f"-dnsserver=127.0.0.1:{_DNS_PORT}"))
+        pebble = Pebble(address, folder, start("pebble", "-config=pebble.json", f"-dnsserver={dns_server}"))
         pebble.root.write_bytes(wait_for(pebble._fetch_root, "pebble to start"))
         directory = f"https://{address}:{port}/dir"
         playground.orch("cluster", "update", "--acme-directory", directory, "--acme-ca", str(folder / "server.pem"))
@@ -118,7 +124,7 @@ def self_signed(certificate: Path, key: Path, name: str) -> None:
     subprocess.run([*command, *names, "-keyout", key, "-out", certificate], check=True, capture_output=True)
 
 
-def _write_settings(folder: Path, address: str, port: int, lifetime_s: int) -> None:
+def _write_settings(folder: Path, address: str, port: int, lifetime_s: int, eab_key: str) -> None:
     self_signed(folder / "server.pem", folder / "server.key", f"IP:{address}")
     settings = {
         "listenAddress": f"{address}:{port}",
@@ -128,5 +134,7 @@ def _write_settings(folder: Path, address: str, port: int, lifetime_s: int) -> N
         "httpPort": 80,
         "tlsPort": 443,
         "certificateValidityPeriod": lifetime_s,
+        "externalAccountBindingRequired": bool(eab_key),
+        "externalAccountMACKeys": {"tests": eab_key} if eab_key else {},
     }
     (folder / "pebble.json").write_text(json.dumps({"pebble": settings}))

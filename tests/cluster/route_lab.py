@@ -92,7 +92,7 @@ class Lab:
 
 
 @contextmanager
-def route_lab(playground: Playground, lifetime_s: int = 7200) -> Iterator[Lab]:
+def route_lab(playground: Playground, lifetime_s: int = 7200, **ca_options: str) -> Iterator[Lab]:
     """Equips a playground that has the image ``test:1``. Certificates last ``lifetime_s``."""
     for program, package in (("haproxy", "haproxy"), ("cc", "gcc, libc6-dev"), ("curl", "curl")):
         if shutil.which(program) is None:
@@ -104,5 +104,5 @@ def route_lab(playground: Playground, lifetime_s: int = 7200) -> Iterator[Lab]:
         subprocess.run(["cc", "-O1", "-static", "-pthread", "-o", context / "webapp", source], check=True)
         (context / "Dockerfile").write_text('FROM test:1\nCOPY webapp /bin/webapp\nEXPOSE 8080\nCMD ["webapp"]\n')
         playground.orch("image", "build", "--tag", "webapp:1", str(context))
-    with running_pebble(playground, lifetime_s) as pebble:
+    with running_pebble(playground, lifetime_s, **ca_options) as pebble:
         yield Lab(playground, pebble)

@@ -140,6 +140,8 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/PlanNodeRemoval": {"kind": "OBJECT_KIND_NODE", "reference": WORKER, "force": True},
         "Control/PlanRestore": {"start": {"kind": "KIND_RESTORE", "name": "shop_data"}},
         "Control/RemoveTeam": {"name": "shop", "force": True},
+        "Control/SetDnsZone": {"name": "example.com", "provider": "cname"},
+        "Control/SetExternalAccount": {"key_id": "shop", "hmac_key": "a" * 43},
         "Control/SetLogin": {"login": {"registry": "127.0.0.1:9", "username": "ann", "password": "pw"}},
         "Control/AddDestination": {"url": "http://127.0.0.1:9/hook"},
         "Control/CallNodes": {"call": {"volume_list": {}}},

@@ -140,7 +140,10 @@ def simulated(
             async with running(directory) as world:
                 await test(world)
 
-        return lambda: run(scenario())
+        def run_scenario() -> None:  # pytest cannot mark a lambda
+            run(scenario())
+
+        return run_scenario
 
     return decorate
 

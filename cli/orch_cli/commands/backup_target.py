@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import os
-import sys
-from pathlib import Path
 
 from orch_cli.errors import UsageError
-from orch_compose.syntax.dotenv import EnvFileError, parse_env_file
+from orch_cli.options.credential_files import read_text, read_variables
 from orch_proto.backups_pb2 import BackupTarget
 
 
@@ -33,37 +30,18 @@ def read_target(url: str, arguments: argparse.Namespace) -> BackupTarget:
     """Returns a target with its credentials. Raises `UsageError` if a file cannot be read."""
     return BackupTarget(
         url=url,
-        environment=_read_variables(arguments.env_file),
-        ca_pem=_read(arguments.ca_file).encode(),
-        ssh_key=_read(arguments.ssh_key).encode(),
-        known_hosts=_read(arguments.known_hosts),
+        environment=read_variables(arguments.env_file),
+        ca_pem=read_text(arguments.ca_file).encode(),
+        ssh_key=read_text(arguments.ssh_key).encode(),
+        known_hosts=read_text(arguments.known_hosts),
     )
 
 
 def read_recovery_key(arguments: argparse.Namespace) -> str:
     """Returns the key in ``--key-file``, or an empty string without that option. Raises `UsageError` if it has none."""
-    words = _read(arguments.key_file).split()
+    words = read_text(arguments.key_file).split()
     if arguments.key_file and len(words) != 1:
         why = "it must contain only the key" if words else "it is empty"
         advice = "while the cluster that made the backups runs, it prints the key: orch backup target --show-key"
         raise UsageError(f"cannot read the recovery key from {arguments.key_file}", why, advice)
     return "".join(words)
-
-
-def _read_variables(path: str) -> dict[str, str]:
-    try:
-        variables = parse_env_file(_read(path), os.environ)
-    except EnvFileError as error:  # its text quotes the line, which may be a secret
-        raise UsageError(f"cannot read {path}", f"line {error.line} is not valid", "write NAME='value'") from None
-    return {name: os.environ.get(name, "") if value is None else value for name, value in variables.items()}
-
-
-def _read(path: str) -> str:
-    if not path:
-        return ""
-    try:
-        return sys.stdin.read() if path == "-" else Path(path).read_text(encoding="utf-8")
-    except OSError as error:
-        raise UsageError(f"cannot read {path}", error.strerror or str(error)) from error
-    except UnicodeDecodeError as error:
-        raise UsageError(f"cannot read {path}", "it is not a text file") from error

@@ -38,9 +38,6 @@ def _route_problems(route: Route) -> Iterator[str]:
         yield f"{name} redirects, so sticky and protocol do not apply: remove them"
     if route.strip_path and not route.path:
         yield f"{name} has strip_path but no path: add one, or remove strip_path"
-    has_certificate = route.certificate or route.certificate_id
-    if is_wildcard(route.host) and not has_certificate:
-        yield f"{route.host} needs its own certificate: orch cannot order wildcards"
 
 
 def _guard_problems(route: Route) -> Iterator[str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from orch_manager.admission.route_nodes import check_route_nodes, old_node_warnings
+from orch_manager.state.dns_zones import lacks_zone, zone_advice
 from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
@@ -77,6 +78,8 @@ def admit_routes(
                 warnings += _check_certificate(reader, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
             after.add(claim)
+        if not request.is_rollback:  # a removed zone must not prevent it
+            _check_wildcards(reader, new, before, after, what)
         _check_redirects(after, {claim.route.host for claim in (*old, *new)}, what)
         if request.is_rollback:
             lost = (claim.route for claim in old if claim.route.path not in after.hosts.get(claim.route.host, ()))
@@ -181,6 +184,15 @@ def _certificate_problem(data: bytes, host: str, now_ms: int) -> str:
         return f"has a certificate that is not valid until {leaf.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
     has_expired = leaf.not_valid_after_utc.timestamp() * 1000 <= now_ms
     return f"has a certificate that expired on {leaf.not_valid_after_utc:%Y-%m-%d}" if has_expired else ""
+
+
+def _check_wildcards(reader: StoreReader, new: Sequence[Claim], before: Claims, after: Claims, what: str) -> None:
+    for claim in new:
+        host = claim.route.host
+        was_without = host in before.hosts and host not in before.certificates
+        if host not in after.certificates and not was_without and lacks_zone(reader, host):
+            reason = f"service {claim.service}: orch cannot order a certificate for {host} without its DNS zone"
+            raise FailedPrecondition(what, reason, f"{zone_advice(host)}; or give the route your own `certificate`")
 
 
 def _check_same_certificate(claim: Claim, claims: Claims, what: str) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 from orch_consensus.errors import DatastoreFull
 from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
+from orch_manager.api.issuer_settings import list_zones, remove_zone, set_external_account, set_zone
 from orch_manager.api.listing import Lister
 from orch_manager.api.logins import list_logins, remove_login, set_login
 from orch_manager.api.notification_destinations import DestinationApi
@@ -364,6 +365,38 @@ class ControlService(ControlServicer):
         del context
         await remove_login(self._store, request)
         return control.RemoveLoginResponse()
+
+    # ---- certificates of routes ----------------------------------------------------------------------
+
+    async def SetDnsZone(self, request: control.SetDnsZoneRequest, context: _Context) -> control.SetDnsZoneResponse:
+        """Adds or replaces a zone."""
+        del context
+        await set_zone(self._store, self._issuer.dns, request)
+        return control.SetDnsZoneResponse()
+
+    async def ListDnsZones(
+        self, request: control.ListDnsZonesRequest, context: _Context
+    ) -> control.ListDnsZonesResponse:
+        """Lists the zones."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return control.ListDnsZonesResponse(zones=list_zones(self._store))
+
+    async def RemoveDnsZone(
+        self, request: control.RemoveDnsZoneRequest, context: _Context
+    ) -> control.RemoveDnsZoneResponse:
+        """Removes a zone."""
+        del context
+        await remove_zone(self._store, request)
+        return control.RemoveDnsZoneResponse()
+
+    async def SetExternalAccount(
+        self, request: control.SetExternalAccountRequest, context: _Context
+    ) -> control.SetExternalAccountResponse:
+        """Sets or removes the external account."""
+        del context
+        await set_external_account(self._store, request)
+        return control.SetExternalAccountResponse()
 
     # ---- notifications -------------------------------------------------------------------------------
 

@@ -44,10 +44,15 @@ _PROBLEMS: Final = {
     "rejectedIdentifier": "the CA rejects the name; use one in .internal, or your own certificate ({detail})",
     "invalidContact": "the CA rejects the email address; change it with orch cluster update --acme-email ({detail})",
 }
+_RECORD_PROBLEM: Final = (
+    "the CA did not find the TXT record; check that it sees the same name servers as the managers "
+    "(the CA says: {detail})"
+)
+_BINDING_ADVICE: Final = "set it with orch cluster update --acme-eab-id ID --acme-eab-key-file FILE"
 
 
-class _NotReadyError(Exception):
-    """No node answers challenges."""
+class _OrderError(Exception):
+    """Its text has the reason and the advice."""
 
 
 class _Network(client.ClientNetwork):
@@ -115,14 +120,36 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
     for thread in threads:
         thread.join(max(0, deadline_s - time.monotonic()))
     if order.needs_node and not answered.is_set():
-        raise _NotReadyError
+        raise _OrderError(f"no node answers on port {defaults.HTTP_PORT}; see orch doctor")
 
 
-def _sign_in(acme: client.ClientV2, email: str) -> None:
-    """Creates or finds the account, and keeps its address up to date."""
-    wanted = messages.NewRegistration.from_data(email=email or None, terms_of_service_agreed=True)
-    try:
+def _register(acme: client.ClientV2, key: JWK, order: Order, wanted: messages.NewRegistration) -> None:
+    """Creates the account, or raises `ConflictError` with the one that exists."""
+    if not order.eab_id and not acme.external_account_required():
         acme.new_account(wanted)
+        return
+    try:  # a binding may be valid only once
+        acme.new_account(messages.NewRegistration(only_return_existing=True))
+    except messages.Error as error:
+        if error.code != "accountDoesNotExist":
+            raise
+    if not order.eab_id:
+        raise _OrderError(f"the CA requires an external account binding; {_BINDING_ADVICE}")
+    binding = messages.ExternalAccountBinding.from_data(key.public_key(), order.eab_id, order.eab_key, acme.directory)
+    try:
+        acme.new_account(wanted.update(external_account_binding=binding))
+    except messages.Error as error:
+        if error.code not in ("unauthorized", "malformed", "externalAccountRequired"):
+            raise
+        detail = _plain(str(error.detail).replace(order.eab_key, "***"))
+        raise _OrderError(f"the CA rejects the external account binding; {_BINDING_ADVICE} ({detail})") from error
+
+
+def _sign_in(acme: client.ClientV2, key: JWK, order: Order) -> None:
+    """Creates or finds the account, and keeps its address up to date."""
+    wanted = messages.NewRegistration.from_data(email=order.email or None, terms_of_service_agreed=True)
+    try:
+        _register(acme, key, order, wanted)
     except errors.ConflictError as known:
         account = messages.RegistrationResource(uri=known.location, body=messages.Registration())
         account = acme.query_registration(account)
@@ -132,15 +159,23 @@ def _sign_in(acme: client.ClientV2, email: str) -> None:
 
 def _issue(acme: client.ClientV2, account: JWK, order: Order, outcome: Outcome) -> None:
     key_pem = new_key()
-    opened = acme.new_order(crypto_util.make_csr(key_pem, [order.host]))
+    request_pem = crypto_util.make_csr(key_pem, [order.host])
+    if order.opened:
+        opened = messages.OrderResource.from_json(json.loads(order.opened)).update(csr_pem=request_pem)
+    else:
+        opened = acme.new_order(request_pem)
+    kind = challenges.DNS01 if order.uses_dns else challenges.HTTP01
     outcome.is_opened = True
     limit = dt.timedelta(milliseconds=defaults.ACME_ORDER_TIMEOUT_MS * 2 / 3)
     deadline = dt.datetime.now() + limit  # noqa: DTZ005 - the library uses local time
     for authorization in opened.authorizations:
         if authorization.body.status == messages.STATUS_PENDING:  # the CA may reuse a recent one
-            offered = [each for each in authorization.body.challenges if isinstance(each.chall, challenges.HTTP01)]
+            offered = [each for each in authorization.body.challenges if isinstance(each.chall, kind)]
             if not offered:
-                raise errors.Error("it offers no HTTP-01 challenge")
+                raise errors.Error(f"it offers no {kind.typ.upper()} challenge")
+            if order.uses_dns and not order.opened:
+                outcome.txt_value, outcome.opened = offered[0].validation(account), opened.json_dumps()
+                return
             outcome.is_unvalidated = True
             if offered[0].status == messages.STATUS_PENDING:  # otherwise the former leader has answered it
                 acme.answer_challenge(offered[0], offered[0].response(account))
@@ -154,7 +189,7 @@ def _issue(acme: client.ClientV2, account: JWK, order: Order, outcome: Outcome) 
 
 
 def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> None:
-    if not order.check_pem:
+    if not order.check_pem and not order.uses_dns:
         _wait_for_nodes(order, thumbprint_of(order.account_key_pem.encode()))
     acme = client.ClientV2(client.ClientV2.get_directory(order.directory, network), network)
     if order.check_pem:
@@ -162,7 +197,7 @@ def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> N
         outcome.suggested_unix_ms = round(suggested.timestamp() * 1000) if suggested else 0
         outcome.retry_after_ms = round((next_check.timestamp() - time.time()) * 1000)
     try:
-        _sign_in(acme, order.email)
+        _sign_in(acme, account, order)
     except messages.Error as error:
         outcome.is_account_closed = error.code == "unauthorized"
         raise
@@ -171,28 +206,30 @@ def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> N
         _issue(acme, account, order, outcome)
 
 
-def _explain_problem(problem: messages.Error, host: str, *, is_about_request: bool) -> str:
+def _explain_problem(problem: messages.Error, order: Order, *, is_about_request: bool) -> str:
     """Explains a problem that the CA reports. Only the CA's text names the address that it has tried."""
     detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
     if ipv6 := re.search(r"(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}(?=\]|: )", detail):
         address = f"[{ipv6[0]}]:{defaults.HTTP_PORT} (the name's AAAA record)"
     else:
         ipv4 = re.search(r"(\d+\.){3}\d+", detail)
-        address = f"{ipv4[0] if ipv4 else host}:{defaults.HTTP_PORT}"
+        address = f"{ipv4[0] if ipv4 else order.host}:{defaults.HTTP_PORT}"
     code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
     if code == "unauthorized" and is_about_request:
         code = ""  # the CA refuses the account, not the answer to a challenge
+    if order.uses_dns and code in ("connection", "dns", "unauthorized"):
+        return _RECORD_PROBLEM.format(detail=detail)
     return _PROBLEMS.get(code, "the CA refused: {detail}").format(address=address, detail=detail)
 
 
 def _reason(error: Exception, order: Order) -> str:
-    if isinstance(error, _NotReadyError):
-        return f"no node answers on port {defaults.HTTP_PORT}; see orch doctor"
+    if isinstance(error, _OrderError):
+        return str(error)
     problem = error.error if isinstance(error, errors.IssuanceError) else error
     if isinstance(error, errors.ValidationError):
         problem = next(each.error for each in error.failed_authzrs[0].body.challenges if each.error)
     if isinstance(problem, messages.Error):
-        return _explain_problem(problem, order.host, is_about_request=problem is error)
+        return _explain_problem(problem, order, is_about_request=problem is error)
     if isinstance(error, errors.TimeoutError):
         return "the CA did not finish the order in time"
     if isinstance(error, errors.ClientError) and error.args and isinstance(error.args[0], requests.Response):

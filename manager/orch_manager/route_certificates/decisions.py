@@ -38,6 +38,14 @@ class Wanted(NamedTuple):
     owner: str = ""
     #: When the owner started its recent new orders, oldest first.
     owner_orders: Sequence[int] = ()
+    #: The DNS zone through which the host is validated, or empty for HTTP-01.
+    zone: str = ""
+    team: str = ""
+
+    @property
+    def order_timeout_ms(self) -> int:
+        """How long an order may take."""
+        return defaults.DNS_ORDER_TIMEOUT_MS if self.zone else defaults.ACME_ORDER_TIMEOUT_MS
 
 
 def describe(pem: bytes) -> CertificateStatus:
@@ -143,7 +151,7 @@ def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted
     elif len(recent) >= defaults.ACME_NEW_ORDERS:
         earliest_ms.append(recent[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
         limit = f"this stack and those named like it have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
-    may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + defaults.ACME_ORDER_TIMEOUT_MS
+    may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + wanted.order_timeout_ms
     if may_be_running:
         limit = ""  # the order that has reached it may still succeed
     status.error = record.error or limit
@@ -160,7 +168,7 @@ def due_ms(item: HostCertificate, wanted: Wanted, now_ms: int) -> int | None:
         times.append(_renewal_ms(status))
     if wanted.directory:
         times.append(record.check_unix_ms)
-    times += [each + defaults.ACME_ORDER_TIMEOUT_MS for each in record.unfinished_unix_ms]
+    times += [each + wanted.order_timeout_ms for each in record.unfinished_unix_ms]
     return min((each for each in times if each > now_ms), default=None)
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,14 +22,21 @@ from orch_manager.clock import Clock
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.route_certificates import decisions
 from orch_manager.route_certificates.decisions import Wanted
-from orch_manager.route_certificates.orders import Order, Outcome, run_order, thumbprint_of
+from orch_manager.route_certificates.dns_orders import DnsOrders
+from orch_manager.route_certificates.orders import (
+    Order,
+    Outcome,
+    run_order,
+    thumbprint_of,
+)
+from orch_manager.state.dns_zones import issuer_keys, zone_advice, zone_of
 from orch_manager.state.queries import name_of
 from orch_manager.state.routes import ingress_config, ingress_nodes
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreBusy, StoreError
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.store import Store
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
 from orch_model.access.teams import first_word
@@ -54,8 +62,6 @@ from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("certificates")
-#: The ID of the only `IssuerKeys` object.
-KEYS_ID: Final = "issuer-keys"
 _HOSTS_PER_WRITE: Final = 32
 _RETRY_MS: Final = 1000
 _FAULT_RETRY_MS: Final = 60_000
@@ -81,20 +87,22 @@ class Issuer:
         self._clock = clock
         self._directory = directory
         self.run_order = run_order
+        self.dns = DnsOrders(store, clock)
         #: When to visit each host next.
         self._due: dict[str, int] = {}
-        #: The hosts that wait for a process, in order, and those that have one. Each has its owner.
-        self._waiting: dict[str, str] = {}
-        self._running: dict[str, str] = {}
+        #: The hosts that wait for their turn to ask the CA, in order, and those that have it.
+        self._waiting: dict[str, Wanted] = {}
+        self._running: dict[str, Wanted] = {}
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
         """Runs until cancelled."""
         self._waiting, self._running = {}, {}
-        with self._store.watch(Service, Cluster) as watch:
+        with self._store.watch(Service, Cluster, IssuerKeys) as watch:
             self._visit_all()
             async with TaskGroup() as group:
                 group.create_task(self._follow(watch))
+                group.create_task(self.dns.delete_records())
                 while True:
                     self._wake.clear()
                     now_ms = self._clock.unix_ms()
@@ -102,8 +110,7 @@ class Issuer:
                     hosts = list(islice(due, _HOSTS_PER_WRITE))
                     if hosts:
                         await self._visit(hosts)
-                    while self._waiting and len(self._running) < defaults.ACME_ORDERS_AT_ONCE:
-                        host = min(self._waiting, key=self._urgency)
+                    while host := self._next_in_line():
                         self._running[host] = self._waiting.pop(host)
                         group.create_task(self._work(host))
                     wait_s = min((min(self._due.values()) - now_ms) / 1000, _LONGEST_WAIT_S) if self._due else None
@@ -170,7 +177,7 @@ class Issuer:
     def _plan_next(self, item: HostCertificate, now_ms: int) -> None:
         """Schedules a host's next visit, and puts it in line if the CA must be asked."""
         host = item.id
-        wanted = self._wanted(self._store, host, _keys(self._store))
+        wanted = self._wanted(self._store, host, issuer_keys(self._store))
         if wanted is None:
             self._mark([host], max(decisions.kept_until_ms(item.acme), now_ms + _FAULT_RETRY_MS))
             return
@@ -178,7 +185,7 @@ class Issuer:
             self._mark([host], due_ms)
         needs_ca = _is_order_due(item, wanted, now_ms) or _is_check_due(item, wanted, now_ms)
         if needs_ca and host not in self._running:
-            self._waiting[host] = wanted.owner
+            self._waiting[host] = wanted
 
     def _wanted(self, reader: StoreReader, host: str, keys: IssuerKeys) -> Wanted | None:
         """Returns None for a host without routes."""
@@ -188,19 +195,24 @@ class Issuer:
         secret = reader.get(Secret, _certificate_id(services, host))
         config = ingress_config(reader)
         directory = config.acme_directory or self._directory
-        can_be_validated = not is_local_host(host) and not is_wildcard(host)  # by an HTTP-01 challenge
-        if secret is not None or directory == ACME_OFF or not can_be_validated:
+        if secret is not None or directory == ACME_OFF or is_local_host(host):
             return Wanted(secret)
-        settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem).digest()
+        zone = zone_of(host, keys.dns_zones)
+        settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem)
+        settings.update((cluster_of(reader).acme_eab_id + keys.acme_eab_key).encode())
+        if zone:  # a CNAME may lead into any other
+            settings.update(str(keys.dns_revision).encode())
         owner = min(service.team or first_word(name_of(service)) for service in services)
         orders = sorted(each.started_unix_ms for each in keys.new_orders if each.owner == owner)
-        return Wanted(None, directory, settings, owner, orders)
+        return Wanted(
+            None, directory, settings.digest(), owner, orders, zone, max(service.team for service in services)
+        )
 
     async def _write(self, hosts: Collection[str], edit: _Edit | None = None) -> int:
         """Settles hosts, and copies their statuses to their services in the same transaction. Returns its time."""
 
         def write(transaction: Transaction) -> int:
-            keys, cluster = copy_of(_keys(transaction)), copy_of(transaction.all(Cluster)[0])
+            keys, cluster = copy_of(issuer_keys(transaction)), copy_of(transaction.all(Cluster)[0])
             for host in hosts:
                 self._settle(transaction, host, keys, cluster, edit)
             if keys.local_ca_key_pem:
@@ -244,10 +256,22 @@ class Issuer:
     def _record(self, host: str) -> AcmeRecord:
         return (self._store.get(HostCertificate, host) or HostCertificate()).acme
 
+    def _next_in_line(self) -> str:
+        """Returns the most urgent host for which there is room. Orders through DNS are slow, so they have their own."""
+        running = Counter(wanted.zone for wanted in self._running.values())
+        is_dns_full = len(self._running) - running[""] >= defaults.DNS_ORDERS_AT_ONCE
+
+        def has_room(host: str) -> bool:
+            if zone := self._waiting[host].zone:
+                return not is_dns_full and running[zone] < defaults.DNS_ZONE_ORDERS_AT_ONCE
+            return running[""] < defaults.ACME_ORDERS_AT_ONCE
+
+        return min(filter(has_room, self._waiting), key=self._urgency, default="")
+
     def _urgency(self, host: str) -> tuple[int, bool, int]:
         """Owners share the processes. Then renewals go first, and hosts that keep failing last."""
         record = self._record(host)
-        owners_processes = list(self._running.values()).count(self._waiting[host])
+        owners_processes = sum(each.owner == self._waiting[host].owner for each in self._running.values())
         return owners_processes, not record.pem, record.failures
 
     async def _work(self, host: str) -> None:
@@ -255,7 +279,7 @@ class Issuer:
         try:
             now_ms = await self._write([host])  # its route or the settings may have changed while it waited
             item = self._store.get(HostCertificate, host)
-            wanted = self._wanted(self._store, host, _keys(self._store))
+            wanted = self._wanted(self._store, host, issuer_keys(self._store))
             if item is not None and wanted is not None:
                 if _is_order_due(item, wanted, now_ms):
                     await self._order(item, wanted)
@@ -271,8 +295,15 @@ class Issuer:
         self._mark([host], due_ms)
 
     def _request(self, host: str, wanted: Wanted) -> partial[Order]:
-        config, key_pem = ingress_config(self._store), _keys(self._store).acme_account_key_pem
-        return partial(Order, host, wanted.directory, key_pem.decode(), config.acme_ca_pem.decode(), config.acme_email)
+        config, keys = ingress_config(self._store), issuer_keys(self._store)
+        account = (keys.acme_account_key_pem.decode(), config.acme_ca_pem.decode(), config.acme_email)
+        eab_id = cluster_of(self._store).acme_eab_id
+        return partial(Order, host, wanted.directory, *account, eab_id=eab_id, eab_key=keys.acme_eab_key)
+
+    def _is_still(self, host: str, wanted: Wanted) -> bool:
+        """Returns whether a host is still to be ordered at the same CA, and through the same zone."""
+        now = self._wanted(self._store, host, issuer_keys(self._store))
+        return now is not None and (now.directory, now.zone) == (wanted.directory, wanted.zone)
 
     async def _check(self, item: HostCertificate, wanted: Wanted) -> None:
         def note(record: AcmeRecord, _keys: IssuerKeys, now_ms: int) -> None:
@@ -280,14 +311,15 @@ class Issuer:
 
         outcome = Outcome()
         await self._write([item.id], note)  # first, so that a full datastore does not make it ask again and again
-        outcome = await self.run_order(self._request(item.id, wanted)(check_pem=item.acme.pem.decode()))
+        ask = self.dns.ask_ca if wanted.zone else self.run_order
+        outcome = await ask(self._request(item.id, wanted)(check_pem=item.acme.pem.decode()))
         await self._write([item.id], note)
 
     async def _order(self, item: HostCertificate, wanted: Wanted) -> None:
         host = item.id
         is_new = not decisions.is_renewal(item.acme, wanted.directory)
         request = self._request(host, wanted)
-        account_key_pem = _keys(self._store).acme_account_key_pem
+        account_key_pem = issuer_keys(self._store).acme_account_key_pem
 
         def begin(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
             recent = [
@@ -317,7 +349,11 @@ class Issuer:
         started_ms = await self._write([host], begin)
         if not _is_in_progress(self._record(host), started_ms):
             return  # concurrent orders have reached the owner's limit
-        if nodes := _serving_nodes(self._store):
+        if wanted.zone:
+            outcome = await self.dns.order(request(uses_dns=True), wanted.team, partial(self._is_still, host, wanted))
+        elif is_wildcard(host):
+            outcome = Outcome(error=f"a wildcard needs its DNS zone; {zone_advice(host)}")
+        elif nodes := _serving_nodes(self._store):
             wait_ms = defaults.ACME_NODE_WAIT_MS // (1 if is_new else 3)
             order = request(nodes=nodes, wait_ms=wait_ms, needs_node=is_new and not item.acme.failures)
             outcome = await self.run_order(order)
@@ -370,13 +406,15 @@ def _routing(service: StoreObject | None) -> object:
 
 def _changes_settings(event: Event) -> bool:
     old, new = event.old, event.new
+    if isinstance(old, IssuerKeys) and isinstance(new, IssuerKeys):
+        return (old.dns_revision, old.acme_eab_key) != (new.dns_revision, new.acme_eab_key)
     if not isinstance(old, Cluster) or not isinstance(new, Cluster):
         return False
-    return (old.spec.ingress, old.local_ca_pem) != (new.spec.ingress, new.local_ca_pem)
-
-
-def _keys(reader: StoreReader) -> IssuerKeys:
-    return reader.get(IssuerKeys, KEYS_ID) or IssuerKeys(id=KEYS_ID)
+    return (old.spec.ingress, old.local_ca_pem, old.acme_eab_id) != (
+        new.spec.ingress,
+        new.local_ca_pem,
+        new.acme_eab_id,
+    )
 
 
 def _serving_nodes(reader: StoreReader) -> tuple[str, ...]:

@@ -7,11 +7,12 @@ import base64
 import hashlib
 import json
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum, auto
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from orch_manager.children import run_child
-from orch_proto.defaults import ACME_ORDER_TIMEOUT_MS
+from orch_proto.defaults import ACME_ORDER_TIMEOUT_MS, DNS_STEP_TIMEOUT_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +31,12 @@ class Order:
     wait_ms: int = 0
     #: Give up if none of them answers.
     needs_node: bool = False
+    #: The external account that a new account is bound to.
+    eab_id: str = ""
+    eab_key: str = field(default="", repr=False)
+    #: Use DNS-01. The process ends when it knows the record's value, and a second one continues with `opened`.
+    uses_dns: bool = False
+    opened: str = ""
 
 
 @dataclass(slots=True)
@@ -51,6 +58,42 @@ class Outcome:
     terms_url: str = ""
     #: When the CA wants the certificate renewed, or 0.
     suggested_unix_ms: int = 0
+    #: The TXT record that the CA wants to see, and the value for `Order.opened` once it exists.
+    txt_value: str = ""
+    opened: str = ""
+
+
+class DnsAction(StrEnum):
+    """What a `DnsStep` does."""
+
+    #: At the provider.
+    SIGN_IN = auto()
+    CREATE = auto()
+    DELETE = auto()
+    #: At the name servers: look for a CNAME, or fail unless all have the record.
+    FOLLOW = auto()
+    CONFIRM = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class DnsStep:
+    """A request about a zone, or about a TXT record in it."""
+
+    action: DnsAction
+    zone: str
+    provider: str
+    options: dict[str, str] = field(repr=False)
+    name: str = ""
+    value: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class DnsResult:
+    """The result of a `DnsStep`."""
+
+    error: str = ""
+    #: The target of the name's CNAME, if it has one.
+    alias: str = ""
 
 
 def _base64(data: bytes) -> str:
@@ -77,3 +120,17 @@ async def run_order(order: Order) -> Outcome:
     if status:
         return Outcome(error=f"the ordering process failed with status {status}", is_opened=True, is_unvalidated=True)
     return Outcome(**json.loads(output))
+
+
+async def run_dns_step(step: DnsStep) -> DnsResult:
+    """Runs a step in a child process, because the providers block."""
+    try:
+        async with asyncio.timeout(DNS_STEP_TIMEOUT_MS / 1000):
+            status, output = await run_child(f"{__package__}.dns_client", json.dumps(asdict(step)).encode())
+    except TimeoutError:
+        return DnsResult(error=f"the DNS provider of {step.zone} did not answer in time; check the managers' network")
+    except OSError as error:
+        return DnsResult(error=f"the ordering process failed: {error.strerror}")
+    if status:
+        return DnsResult(error=f"the ordering process failed with status {status}")
+    return DnsResult(**json.loads(output))

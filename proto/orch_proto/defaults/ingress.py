@@ -120,6 +120,34 @@ ACME_KEPT_CERTIFICATES: Final = _group.add(
 ACME_NEW_ORDERS: Final = _group.add(
     "new orders per team in 3 hours", 100, "count", "limit", "the default CA allows the whole cluster 300"
 )
+DNS_ZONES: Final = _group.add("DNS zones", 100, "count", "limit", "they are stored together")
+DNS_ZONES_BYTES: Final = _group.add(
+    "credentials of all DNS zones", MIB // 4, "bytes", "limit", "they are stored together"
+)
+DNS_ORDERS_AT_ONCE: Final = _group.add(
+    "concurrent orders through DNS", 32, "count", "limit", "they mostly wait, and share 4 more processes"
+)
+DNS_ZONE_ORDERS_AT_ONCE: Final = _group.add(
+    "concurrent orders in one DNS zone", 8, "count", "limit", "a slow zone leaves room for others"
+)
+DNS_SIGN_IN_TIMEOUT_MS: Final = _group.add(
+    "time to check a DNS zone's credentials", 20_000, "ms", "limit", "the command waits for it"
+)
+DNS_STEP_TIMEOUT_MS: Final = _group.add(
+    "time for a DNS provider to change a record", 120_000, "ms", "limit", "some wait for their own queue"
+)
+DNS_PROPAGATION_MS: Final = _group.add(
+    "time for a record to reach the name servers", 900_000, "ms", "limit", "most providers need under a minute"
+)
+DNS_ORDER_TIMEOUT_MS: Final = _group.add(
+    "duration of an order through DNS", 1_500_000, "ms", "limit", "all its steps and waits"
+)
+DNS_RECORD_KEPT_MS: Final = _group.add(
+    "time for which deleting a challenge's record is retried", 86_400_000, "ms", "limit", "then the log names it"
+)
+DNS_RECORDS_KEPT: Final = _group.add(
+    "records of challenges that await deletion", 256, "count", "limit", "older ones stay in their zones"
+)
 ROUTE_REDIRECTS: Final = _group.add("redirects in a row", 10, "count", "limit", "more count as a loop")
 CERTIFICATE_SKEW_MS: Final = _group.add(
     "time before a route's own certificate becomes valid", 300_000, "ms", "limit", "the issuer's clock may be ahead"

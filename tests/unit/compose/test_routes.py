@@ -47,7 +47,6 @@ def test_the_port_is_the_only_declared_one(settings: str, port: int) -> None:
         ("x-orch: {routes: [{path: /x}]}", "the host is missing"),
         ("x-orch: {routes: [{host: a.test, prot: 1}]}", "port"),
         ("x-orch: {routes: [a.test, A.test/]}", "routed twice"),
-        ("x-orch: {routes: ['*.a.test']}", "needs its own certificate"),
         ("x-orch: {routes: [{host: a.test, certificate: pem}]}", "'pem' is not defined"),
         ("x-orch: {routes: [{host: a.test, redirect: A.test}]}", "redirects to itself"),
         ("x-orch: {routes: [{host: a.test, redirect: b.test/x}]}", "without a path"),

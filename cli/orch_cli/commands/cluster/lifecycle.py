@@ -165,16 +165,17 @@ def _info_lines(info: ClusterInfoResponse) -> list[tuple[str, str]]:
         ("Stacks", str(info.stacks)),
         ("Services", str(info.services)),
         ("Tasks", _counts(info.tasks_by_state)),
-        *_ingress_lines(info.cluster.spec.ingress),
+        *_ingress_lines(info.cluster.spec.ingress, info.cluster.acme_eab_id),
     ]
 
 
-def _ingress_lines(config: IngressConfig) -> list[tuple[str, str]]:
+def _ingress_lines(config: IngressConfig, eab_id: str) -> list[tuple[str, str]]:
     """Returns the settings for routes that differ from the defaults."""
     lines = (
         ("ACME server", config.acme_directory),
         ("ACME CA", "set with --acme-ca" if config.acme_ca_pem else ""),
         ("ACME email", config.acme_email),
+        ("ACME key ID", eab_id),
         ("Proxies", f"{', '.join(proxy_names(config))} (trusted)" if proxy_names(config) else ""),
         ("PROXY from", ", ".join(proxy_protocol_sources(config))),
         ("Ingress nodes", ", ".join(config.constraints)),

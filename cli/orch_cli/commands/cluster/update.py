@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, Final
 
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError, path_errors, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.credential_files import read_text
+from orch_model.cluster_settings import EXTERNAL_ACCOUNT_ADVICE, external_account_problem
 from orch_model.ingress.proxies import NETWORK_PREFIX, within
 from orch_model.labels import UPGRADE_REVIEWED_LABEL
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, TrustedNetwork
@@ -70,6 +73,10 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     )
     routes.add_argument("--acme-email", metavar="ADDRESS", help="contact address for the CA (default: none)")
     routes.add_argument(
+        "--acme-eab-id", metavar="ID", help="key ID, if the CA requires an external account binding (default: none)"
+    )
+    routes.add_argument("--acme-eab-key-file", metavar="FILE", help="its HMAC key; - reads it from standard input")
+    routes.add_argument(
         "--trusted-proxies",
         action="append",
         metavar="CIDR[,CIDR]",
@@ -129,13 +136,29 @@ def _ingress_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     return {field: value for field, value in settings.items() if value is not None}
 
 
-async def _run_update(arguments: argparse.Namespace) -> int:
+def _eab_key(arguments: argparse.Namespace) -> str:
+    if bool(arguments.acme_eab_id) != bool(arguments.acme_eab_key_file):
+        advice = "give both --acme-eab-id and --acme-eab-key-file"
+        raise UsageError("cannot update the cluster", "an external account has a key ID and a key", advice)
+    key = read_text(arguments.acme_eab_key_file)
+    if problem := external_account_problem(arguments.acme_eab_id or "", key):  # before any other setting changes
+        raise UsageError("cannot update the cluster", problem, EXTERNAL_ACCOUNT_ADVICE)
+    return key
+
+
+def _run_update(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
+    # Ctrl-C cannot interrupt a read once the event loop runs.
+    return _update(arguments, _eab_key(arguments))
+
+
+async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
     settings = (
         arguments.name,
         arguments.cert_expiry,
         arguments.dispatcher_heartbeat,
         arguments.task_history_limit,
         arguments.data_path_port,
+        arguments.acme_eab_id,
     )
     ingress = _ingress_settings(arguments)
     has_options = any(value is not None for value in settings) or ingress or arguments.upgrade_reviewed
@@ -161,6 +184,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         await cluster.cluster.edit(edit)
+        if arguments.acme_eab_id is not None:
+            await cluster.routes.set_external_account(arguments.acme_eab_id, eab_key)
         print("Cluster updated.")
         if ranges := ingress.get("trusted_proxies"):
             addresses = [node.status.address for node in await cluster.nodes.list()]

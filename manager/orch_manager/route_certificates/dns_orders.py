@@ -1,0 +1,196 @@
+"""Drives the orders that use DNS-01, and deletes their records. See decision 104."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+from weakref import WeakValueDictionary
+
+from orch_consensus.errors import ProposalError
+from orch_manager.clock import Clock
+from orch_manager.route_certificates.orders import (
+    DnsAction,
+    DnsResult,
+    DnsStep,
+    Order,
+    Outcome,
+    run_dns_step,
+    run_order,
+)
+from orch_manager.state.dns_zones import CNAME_ONLY, KEYS_ID, issuer_keys, zone_of
+from orch_manager.store.errors import StoreBusy
+from orch_manager.store.store import Store
+from orch_manager.store.tables import cluster_of
+from orch_manager.store.transaction import Transaction
+from orch_model.ingress.rules import domain_covers
+from orch_model.ingress.syntax import is_valid_host, is_wildcard
+from orch_proto import defaults
+from orch_proto.objects_pb2 import ChallengeRecord, DnsZone, IssuerKeys
+from orch_support import loggers
+
+_log = loggers.get("certificates")
+_PREFIX: Final = "_acme-challenge."
+_CNAMES: Final = 5
+_LONGEST_POLL_S: Final = 15
+#: One address may stand for many name servers, and the CA may reach a slower one.
+_SETTLE_S: Final = 5
+_DELETE_RETRY_MS: Final = 600_000
+
+
+class _OrderError(Exception):
+    """Ends an order before the CA validates it."""
+
+
+class DnsOrders:
+    """The DNS challenges of the leader. They have their own processes, and hold none while they wait."""
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        self._store = store
+        self._clock = clock
+        self.run_order = run_order
+        self.run_step = run_dns_step
+        self._processes = asyncio.Semaphore(defaults.ACME_ORDERS_AT_ONCE)
+        self._signing_in = asyncio.Semaphore(defaults.ACME_ORDERS_AT_ONCE)
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        #: The value of each host's record, while its order needs it.
+        self._in_use: dict[str, str] = {}
+        self._wake = asyncio.Event()
+
+    async def zone_problem(self, name: str, zone: DnsZone) -> str:
+        """Signs in at a zone's provider. Returns why that fails, or an empty string."""
+        try:
+            async with asyncio.timeout(defaults.DNS_SIGN_IN_TIMEOUT_MS / 1000), self._signing_in:
+                return (await self.run_step(DnsStep(DnsAction.SIGN_IN, name, zone.provider, dict(zone.options)))).error
+        except TimeoutError:
+            return "the provider or the managers' resolver did not answer in time"
+
+    async def ask_ca(self, order: Order) -> Outcome:
+        """Runs the ACME client as soon as a process is free."""
+        async with self._processes:
+            return await self.run_order(order)
+
+    async def order(self, order: Order, team: str, is_wanted: Callable[[], bool]) -> Outcome:
+        """Orders a certificate for a team's host. It stops waiting for the name servers unless `is_wanted`."""
+        outcome = Outcome()
+        try:
+            async with asyncio.timeout(defaults.DNS_ORDER_TIMEOUT_MS / 1000):
+                record = await self._locate(order.host, team)
+                outcome = await self.ask_ca(order)
+                if not outcome.txt_value:  # it has failed, or the CA has reused a validation
+                    return outcome
+                record.value = self._in_use[order.host] = outcome.txt_value
+                await self._publish(record, is_wanted)
+                outcome.is_unvalidated = True
+                return replace(await self.ask_ca(replace(order, opened=outcome.opened)), is_opened=True)
+        except _OrderError as error:
+            return replace(outcome, error=str(error))
+        except TimeoutError:
+            return replace(outcome, error="the DNS provider and the CA did not finish the order in time")
+        finally:
+            self._in_use.pop(order.host, None)
+            self._wake.set()
+
+    async def _locate(self, host: str, team: str) -> ChallengeRecord:
+        """Returns where a host's record belongs."""
+        first = name = _PREFIX + host.removeprefix("*.")
+        for _ in range(_CNAMES):
+            record = ChallengeRecord(zone=zone_of(name, issuer_keys(self._store).dns_zones), name=name)
+            if not record.zone or is_wildcard(name) or not is_valid_host(name.replace("_", "x")):
+                raise _OrderError(f"{first} leads to {name}, which is in no zone; add one with orch domain dns")
+            async with self._lock(record):
+                result = await self._step(DnsAction.FOLLOW, record)
+            if result.error:
+                raise _OrderError(result.error)
+            if not result.alias:
+                break
+            name = result.alias
+        else:
+            raise _OrderError(f"{first} leads through too many CNAMEs; point it at the last name")
+        if name != first and team and not self._is_challenge_of(team, name):
+            advice = f"point it at {_PREFIX}NAME, for a name in the team's domains"
+            raise _OrderError(f"{first} leads to {name}, which team {team} may not change; {advice}")
+        if self._zone(record).provider == CNAME_ONLY:
+            raise _OrderError(f"{name} has no CNAME; add one that leads into a zone with a DNS provider")
+        return record
+
+    def _is_challenge_of(self, team: str, name: str) -> bool:
+        allowance = cluster_of(self._store).teams.get(team)
+        if allowance is None or not name.startswith(_PREFIX):
+            return False
+        host = name.removeprefix(_PREFIX)
+        return any(domain_covers(domain, each) for domain in allowance.domains for each in (host, f"*.{host}"))
+
+    async def _publish(self, record: ChallengeRecord, is_wanted: Callable[[], bool]) -> None:
+        """Creates a record, and waits until the name servers have it."""
+        async with self._lock(record):
+            record.created_unix_ms = self._clock.unix_ms()
+            await self._note(record, exists=True)
+            zone = self._zone(record)
+            if error := (await self._step(DnsAction.CREATE, record)).error:
+                raise _OrderError(error)
+        loop = asyncio.get_running_loop()
+        deadline_s, delay_s = loop.time() + defaults.DNS_PROPAGATION_MS / 1000, 2
+        while error := (await self._step(DnsAction.CONFIRM, record)).error:
+            for _ in range(delay_s):
+                await asyncio.sleep(1)
+                if loop.time() > deadline_s or self._zone(record) != zone or not is_wanted():
+                    raise _OrderError(error)
+            delay_s = min(2 * delay_s, _LONGEST_POLL_S)
+        await asyncio.sleep(_SETTLE_S)
+
+    async def delete_records(self) -> None:
+        """Deletes the records that no order uses, including those of former leaders. Runs until cancelled."""
+        retry_ms: dict[str, int] = {}
+        while True:
+            self._wake.clear()
+            records = issuer_keys(self._store).challenge_records
+            retry_ms = {record.value: retry_ms.get(record.value, 0) for record in records}
+            for record in records:
+                async with self._lock(record):  # the CA may give the next order the same value
+                    if record.value not in self._in_use.values() and retry_ms[record.value] <= self._clock.unix_ms():
+                        retry_ms[record.value] = self._clock.unix_ms() + _DELETE_RETRY_MS
+                        with suppress(StoreBusy, ProposalError):
+                            await self._delete(record)
+                        self._wake.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_DELETE_RETRY_MS / 1000 if records else None):
+                    await self._wake.wait()
+
+    async def _delete(self, record: ChallengeRecord) -> None:
+        if error := (await self._step(DnsAction.DELETE, record)).error:
+            if self._clock.unix_ms() - record.created_unix_ms < defaults.DNS_RECORD_KEPT_MS:
+                return
+            _log.warning("certificates.record_left", record=record.name, reason=error)
+        await self._note(record, exists=False)
+
+    async def _note(self, record: ChallengeRecord, *, exists: bool) -> None:
+        def write(transaction: Transaction) -> None:
+            keys = transaction.edit(IssuerKeys, KEYS_ID)
+            records = [
+                each for each in keys.challenge_records if (each.name, each.value) != (record.name, record.value)
+            ]
+            if exists:
+                records.append(record)
+            keys.ClearField("challenge_records")
+            keys.challenge_records.extend(records[-defaults.DNS_RECORDS_KEPT :])
+            transaction.update(keys)
+
+        await self._store.update(write, reason="certificates")
+
+    def _lock(self, record: ChallengeRecord) -> asyncio.Lock:
+        """Keeps a zone's changes apart, and leaves only one process to a zone that hangs."""
+        return self._locks.setdefault(record.zone, asyncio.Lock())
+
+    def _zone(self, record: ChallengeRecord) -> DnsZone:
+        return issuer_keys(self._store).dns_zones.get(record.zone) or DnsZone()
+
+    async def _step(self, action: DnsAction, record: ChallengeRecord) -> DnsResult:
+        zone = self._zone(record)
+        if not zone.provider:
+            return DnsResult(error=f"the zone {record.zone} was removed; add it with orch domain dns")
+        options = dict(zone.options) if action in (DnsAction.CREATE, DnsAction.DELETE) else {}
+        async with self._processes:
+            return await self.run_step(DnsStep(action, record.zone, zone.provider, options, record.name, record.value))
