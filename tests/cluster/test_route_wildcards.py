@@ -115,6 +115,16 @@ def test_each_mistake_is_explained_and_its_correction_applies_at_once(tmp_path: 
         wait_for_error(lab, "leads to _acme-challenge.example.net, which is in no zone")
         wait_for_error(lab, "not authoritative for _acme-challenge.delegated.example.com")
         lab.sites("ann.alias.example.com")
+
+        for words in (
+            ("backup", str(tmp_path / "backup")),
+            ("leave", "--force"),
+            ("restore", str(tmp_path / "backup")),
+        ):
+            lab.playground.orch("cluster", *words)
+        assert "ACME key ID" in lab.playground.orch("cluster", "info").stdout
+        lab.deploy("restored", "-d", web=service({"host": "*.restored.example.com", "redirect": "private.example.com"}))
+        lab.sites("ann.restored.example.com")
         assert "--force" in lab.playground.orch("domain", "rm", "example.com", ok=False).stderr
         lab.playground.orch("domain", "rm", "--force", "example.com")
 

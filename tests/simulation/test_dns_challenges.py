@@ -69,6 +69,7 @@ async def test_a_wildcard_needs_the_local_ca_or_a_zone_and_the_longest_wins(worl
     assert (provider.written, provider.records) == ([("shop.example.com", "_acme-challenge.shop.example.com")], set())
     await world.configure(acme_directory="off")
     await world.deploy(routed("*.example.org"))
+    assert len(issuer_keys(world.cluster.store).dns_zones) == 3  # they are not in the cluster's spec
 
 
 @pytest.mark.promise

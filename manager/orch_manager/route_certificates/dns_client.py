@@ -35,6 +35,7 @@ _EXCLUDED: Final = ("auto", "localzone")
 _TTL_S: Final = 600
 _QUERY_TIMEOUT_S: Final = 2
 _NAME_SERVERS: Final = 13
+_NOT_IN_DNS: Final = "the leader cannot find {} in DNS; check the name, and the managers' resolver"
 _REJECTED: Final = "it rejects the credentials, or does not have the zone"
 _REASONS: Final = {
     AuthenticationError: _REJECTED,
@@ -53,7 +54,7 @@ def _apex(zone: str) -> str:
         apex = dns.resolver.zone_for_name(zone).to_text(omit_final_dot=True)
         if "." in apex:
             return apex
-    raise _StepError(f"the leader cannot find {zone} in DNS; check the name, and the managers' resolver")
+    raise _StepError(_NOT_IN_DNS.format(zone))
 
 
 def _ask_server(name: str, kind: RdataType, server: str) -> dns.message.Message | None:
@@ -126,12 +127,13 @@ def _options(step: DnsStep, parser: argparse.ArgumentParser) -> dict[str, Any]:
 def _provider(step: DnsStep) -> client.Client:
     if step.provider in _EXCLUDED:
         raise _StepError(f"orch does not support the provider {step.provider}")
-    apex = _apex(step.zone)
     # Without resolve_zone_name, the library downloads a list to guess the zone.
-    settings = {"provider_name": step.provider, "domain": apex, "resolve_zone_name": True, "ttl": _TTL_S}
+    settings = {"provider_name": step.provider, "domain": step.zone, "resolve_zone_name": True, "ttl": _TTL_S}
     config = ConfigResolver().with_dict(settings)
     try:
         provider = client.Client(config)
+    except dns.exception.DNSException as error:
+        raise _StepError(_NOT_IN_DNS.format(step.zone)) from error
     except ProviderNotAvailableError as error:
         if "extra dependencies" not in str(error):
             raise _StepError(f"dns-lexicon has no provider named {step.provider}") from error
@@ -139,6 +141,7 @@ def _provider(step: DnsStep) -> client.Client:
         raise _StepError(
             f"the provider {step.provider} needs more packages; on every manager, run {command}"
         ) from error
+    apex = _apex(step.zone)
     parser = argparse.ArgumentParser()
     provider.provider_class.configure_parser(parser)
     config.with_dict({step.provider: _options(step, parser) | {"domain": apex}})  # ddns looks for the domain here
