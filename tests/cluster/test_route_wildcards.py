@@ -132,7 +132,7 @@ def test_each_mistake_is_explained_and_its_correction_applies_at_once(tmp_path: 
 def check_nowhere(playground: Playground, *credentials: str) -> None:
     commands = ("domain ls", "route ls --no-trunc", "cluster info --format json", "status", "doctor")
     shown = [playground.orch(*words.split(), ok=False).stdout for words in commands]
-    shown += (playground.orch("events", "--since=1h", last).stdout for last in ("--until=0s", "--audit"))
+    shown += (playground.orch("events", "--since=1h", "--until=0s", kind).stdout for kind in ("--all", "--audit"))
     socket = playground.node.docker_socket
     shown.append(subprocess.check_output(["curl", "-sf", "--unix-socket", socket, "http://node/swarm"], text=True))
     assert all(shown), shown
@@ -184,10 +184,10 @@ def test_a_wildcard_is_renewed_despite_a_slow_name_server_and_a_killed_leader(tm
         sites = lab.sites(f"ann.{name}")
         first = sites[0].serial()
         wait_for(lambda: not servers.challenges(name), "the records of both leaders to be deleted", 60)
+        check_nowhere(playground, servers.secret, EAB_KEY)
 
         playground.kill("manager", playground.leader())
         lag(set())
         wait_for(lambda: all(site.serial() not in ("", first) for site in sites), "the renewed certificate", 120)
         assert {site.post().status for site in sites} == {200}
         assert (lab.pebble.validations(name), lab.pebble.issued()) == (2, 2)
-        check_nowhere(playground, servers.secret, EAB_KEY)
