@@ -51,9 +51,10 @@ class Site:
     host: str
     address: str
     root: Path
+    port: int = 443
 
     def connect(self) -> ssl.SSLSocket:
-        with socket.create_connection((self.address, 443), TIMEOUT_S) as plain:
+        with socket.create_connection((self.address, self.port), TIMEOUT_S) as plain:
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return _context(self.root).wrap_socket(plain, server_hostname=self.host)
 
@@ -74,7 +75,7 @@ class Site:
         """Returns what curl prints. It must succeed."""
         address = f"[{self.address}]" if ":" in self.address else self.address
         command = ["curl", "--silent", "--show-error", "--fail", "--noproxy", "*", "--cacert", str(self.root)]
-        command += ["--resolve", f"{self.host}:443:{address}", *options, f"https://{self.host}{path}"]
+        command += ["--connect-to", f"{self.host}:443:{address}:{self.port}", *options, f"https://{self.host}{path}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         assert result.returncode == 0, result.stderr
         return result.stdout

@@ -187,3 +187,27 @@ def test_a_service_without_targets_leaves_nothing_to_repair(lab: Lab, net: Netwo
     lab.start()
     with lab.connect() as restarted:
         assert restarted.stats()["repairs"] == {}
+
+
+@pytest.mark.promise
+def test_a_trusted_address_passes_to_no_other_network(lab: Lab, net: NetworkClient) -> None:
+    """It is reserved before the network exists, and after its removal and a restart, until it is released."""
+    lab.serve(lab.node_path, "node", 8099)
+
+    def source(client: NetworkClient, network: Network) -> str:
+        client.network_set(network)
+        path = client.attach(Task("task", (TaskAddress(network.id, network.gateway[:-1] + "5"),), network.id))
+        address = call_echo(path, "192.0.2.1", 8099)["client"]
+        client.detach("task")
+        client.network_remove(network.id)
+        return address
+
+    trusted = net.call(protocol.OP_SOURCES_RESERVE, ids=[FRONT.id])["sources"][FRONT.id]
+    assert source(net, BACK) not in trusted
+    assert source(net, FRONT) in trusted
+    lab.kill()
+    lab.start()
+    with lab.connect() as restarted:
+        assert source(restarted, BACK) not in trusted
+        restarted.call(protocol.OP_SOURCES_KEEP, ids=[])
+        assert source(restarted, BACK) in trusted

@@ -91,8 +91,11 @@ async def test_proxy_protocol(rig: Rig) -> None:
     """The balancer must send a header, and nobody else can. It needs no reload."""
     await rig.assign("web", SHOP, tasks=["web"])
     worker = await rig.worker()
+    earlier = await rig.connect("shop.test")
     rig.assigned.ingress = BALANCED
     await rig.ingress.apply([])
+    with pytest.raises((EOFError, ConnectionError)):
+        await earlier.ask("/", FORGED)
     for peer, header, expected in (
         ("127.0.0.1", v1("203.0.113.9"), "203.0.113.9"),
         ("127.0.0.1", v2("2001:db8::9"), "2001:db8::9"),

@@ -1,0 +1,56 @@
+"""Which proxies a cluster may trust."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from orch_manager.admission.proxies import admit_proxies
+from orch_manager.store.tables import State
+from orch_model.ingress.proxies import proxy_problems, proxy_protocol_sources
+from orch_proto.objects_pb2 import Cluster, Network, Node
+from orch_proto.specs_pb2 import IngressConfig, TrustedNetwork
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+
+def state_with(**fields: Any) -> State:
+    state, network = State(), Network(id="first", **fields)
+    network.spec.annotations.name = "tunnel"
+    state.put(Cluster(id="cluster"))
+    state.put(network)
+    return state
+
+
+def test_only_trusted_addresses_send_a_header() -> None:
+    """A narrower trusted range makes no exception, since the proxy uses the longest match."""
+    config = IngressConfig(proxy_protocol=True, trusted_networks=[TrustedNetwork(name="tunnel")])
+    assert "--trusted-proxies" in next(proxy_problems(config))
+    config.trusted_proxies[:] = ["10.0.0.0/16", "10.0.0.2", "2001:db8::/32"]
+    assert proxy_protocol_sources(config) == list(config.trusted_proxies)
+    config.proxy_protocol_sources[:] = ["10.0.0.0/24"]
+    assert proxy_protocol_sources(config) == ["10.0.0.0/24", "10.0.0.2"]
+    assert not list(proxy_problems(config))
+    config.proxy_protocol_sources[:] = ["10.0.0.0/8", "::a00:2", "network:tunnel"]
+    assert len(list(proxy_problems(config))) == 3
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"team": "shop"}, {"spec": {"ingress": True}}, {"spec": {"internal": True}}, {"spec": {"driver": "macvlan"}}],
+)
+def test_unsuitable_networks_are_refused(fields: dict[str, Any]) -> None:
+    """Giving the ID does not skip the check."""
+    config = IngressConfig(trusted_networks=[TrustedNetwork(name="tunnel", id="first")])
+    with pytest.raises(InvalidArgument, match="cannot be trusted"):
+        admit_proxies(state_with(**fields), config, "cannot update")
+
+
+def test_old_ingress_nodes_refuse_the_change() -> None:
+    """Such a node would fail every request from the balancer."""
+    state, node = state_with(), Node(id="old")
+    node.description.engine.version = "0.1.0"
+    state.put(node)
+    with pytest.raises(FailedPrecondition, match="too old"):
+        admit_proxies(state, IngressConfig(proxy_protocol=True), "cannot update")
+    admit_proxies(state, IngressConfig(proxy_protocol=True, constraints=["node.id != old"]), "cannot update")
