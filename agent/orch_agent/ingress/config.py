@@ -191,6 +191,9 @@ CLIENT_ACLS
   http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
   http-request set-var(txn.client) src
   http-request set-var(txn.from_proxy) bool(1) if trusted
+  # A connection through a balancer from before the PROXY protocol was turned on. Its client could forge any header.
+  http-request reject \
+if {{ var(txn.from_proxy) -m found }} !balanced {{ src,map_ip({TRUSTED_MAP}) -m str {front_rules.BALANCER} }}
   http-request set-var(txn.proto) str(http)
   http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" {front_rules.BALANCED_HTTPS_PORT} }}
   http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
