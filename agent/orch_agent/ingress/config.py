@@ -65,14 +65,19 @@ _FORWARDED: Final = "".join(
     f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if from_proxy trusted\n"
     for hop in range(1, _HOPS + 1)
 )
+#: These may follow any prefix. They share one search for it, which is the slow part of `_FORGEABLE_HEADERS`.
+_FORGEABLE_ENDINGS: Final = (
+    "forwarded.*",
+    "(client|real|true|source|connecting|connection|original|originating|remote|user|socket)-?ip(v[46])?",
+    "(client|real|remote)-(ip-)?(addr|address)",
+)
 #: Headers from which frameworks take the client's address, scheme or host. CGI turns "Proxy" into HTTP_PROXY.
 #: Many frameworks do not tell "-" from other punctuation.
 _FORGEABLE_HEADERS: Final = "|".join(
     pattern.replace("-", "[^a-z0-9]")
     for pattern in (
-        "(.*-)?forwarded.*|x-(forward|original)-(for|proto)|(x-)?coming-from",
-        "(.*-)?(client|real|true|source|connecting|connection|original|originating|remote|user|socket)-?ip(v[46])?",
-        "(.*-)?(client|real|remote)-(ip-)?(addr|address)|(x-)?remote-host",
+        f"(.*-)?({'|'.join(_FORGEABLE_ENDINGS)})",
+        "x-(forward|original)-(for|proto)|(x-)?coming-from|(x-)?remote-host",
         "x-proxyuser-ip|x-envoy-(external-address|internal)|cf-(pseudo-ipv4|visitor)|cloudfront-viewer-address",
         "x-(url-)?scheme|front-end-https|x-arr-ssl|x-(original-)?host",
         "proxy",
