@@ -51,5 +51,5 @@ def test_a_browser_signs_in(lab: Lab) -> None:
         session = {"Cookie": "; ".join(f"{each['name']}={each['value']}" for each in page.context.cookies())}
     assert all(site.post(headers=session).seen("X-Auth-Request-User") == ["ann"] for site in sites)
 
-    lab.playground.orch("service", "scale", "wiki_login=0")
+    lab.playground.orch("stack", "stop", "wiki", "login")
     wait_for(lambda: all(site.post(headers=session).status == 503 for site in sites), "all nodes to deny the session")
