@@ -86,7 +86,7 @@ async def test_a_slow_zone_delays_no_other_and_a_new_token_ends_its_wait(world: 
     assert {world.status(host).source for host in slow} == {CERTIFICATE_SOURCE_ACME}
 
 
-@pytest.mark.promise
+@pytest.mark.long
 @simulated()
 async def test_a_record_that_never_appears_costs_no_validation(world: World) -> None:
     await Provider(world).set(token="ignored")

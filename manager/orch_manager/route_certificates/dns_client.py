@@ -129,7 +129,7 @@ def _provider(step: DnsStep) -> client.Client:
         raise _StepError(f"orch does not support the provider {step.provider}")
     # Without resolve_zone_name, the library downloads a list to guess the zone.
     settings = {"provider_name": step.provider, "domain": step.zone, "resolve_zone_name": True, "ttl": _TTL_S}
-    config = ConfigResolver().with_dict(settings)
+    config = ConfigResolver().with_dict(settings)  # type: ignore[no-untyped-call]
     try:
         provider = client.Client(config)
     except dns.exception.DNSException as error:

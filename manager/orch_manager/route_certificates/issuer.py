@@ -271,8 +271,8 @@ class Issuer:
     def _urgency(self, host: str) -> tuple[int, bool, int]:
         """Owners share the processes. Then renewals go first, and hosts that keep failing last."""
         record = self._record(host)
-        owners_processes = sum(each.owner == self._waiting[host].owner for each in self._running.values())
-        return owners_processes, not record.pem, record.failures
+        owners_orders = sum(each.owner == self._waiting[host].owner for each in self._running.values())
+        return owners_orders, not record.pem, record.failures
 
     async def _work(self, host: str) -> None:
         due_ms = 0
