@@ -23,12 +23,7 @@ from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.route_certificates import decisions
 from orch_manager.route_certificates.decisions import Wanted
 from orch_manager.route_certificates.dns_orders import DnsOrders
-from orch_manager.route_certificates.orders import (
-    Order,
-    Outcome,
-    run_order,
-    thumbprint_of,
-)
+from orch_manager.route_certificates.orders import Order, Outcome, run_order, thumbprint_of
 from orch_manager.state.dns_zones import issuer_keys, zone_advice, zone_of
 from orch_manager.state.queries import name_of
 from orch_manager.state.routes import ingress_config, ingress_nodes
@@ -204,9 +199,8 @@ class Issuer:
             settings.update(str(keys.dns_revision).encode())
         owner = min(service.team or first_word(name_of(service)) for service in services)
         orders = sorted(each.started_unix_ms for each in keys.new_orders if each.owner == owner)
-        return Wanted(
-            None, directory, settings.digest(), owner, orders, zone, max(service.team for service in services)
-        )
+        team = max(service.team for service in services)
+        return Wanted(None, directory, settings.digest(), owner, orders, zone, team)
 
     async def _write(self, hosts: Collection[str], edit: _Edit | None = None) -> int:
         """Settles hosts, and copies their statuses to their services in the same transaction. Returns its time."""
@@ -410,11 +404,8 @@ def _changes_settings(event: Event) -> bool:
         return (old.dns_revision, old.acme_eab_key) != (new.dns_revision, new.acme_eab_key)
     if not isinstance(old, Cluster) or not isinstance(new, Cluster):
         return False
-    return (old.spec.ingress, old.local_ca_pem, old.acme_eab_id) != (
-        new.spec.ingress,
-        new.local_ca_pem,
-        new.acme_eab_id,
-    )
+    is_same_account = old.acme_eab_id == new.acme_eab_id
+    return not is_same_account or (old.spec.ingress, old.local_ca_pem) != (new.spec.ingress, new.local_ca_pem)
 
 
 def _serving_nodes(reader: StoreReader) -> tuple[str, ...]:
