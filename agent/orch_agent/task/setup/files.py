@@ -60,7 +60,8 @@ def own_addresses(task: objects.Task, networks: Mapping[str, objects.Network]) -
     if not pairs:
         return []
     ipv4, ipv6 = zip(*pairs, strict=True)
-    return [address.partition("/")[0] for address in (ipv4 if ipv4[0] else ipv6) if address]
+    chosen = ipv4 if ipv4[0] else ipv6
+    return [address.partition("/")[0] for address in chosen if address]
 
 
 def hosts_file(
