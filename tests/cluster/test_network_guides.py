@@ -150,4 +150,3 @@ def test_nodes_behind_nat_form_a_cluster(tmp_path: Path, busybox: str, monkeypat
             curl = f"curl -fsk -m 30 --retry 5 --noproxy '*' --resolve nat.test:443:127.0.0.1 -o {tmp_path}/got"
             for url in ("https://nat.test", f"http://192.168.99.{node.number}:8080"):
                 shell(node, f"{curl} {url}/busybox; cmp {tmp_path}/got {busybox}")
-        print(playground.orch("doctor", "network", ok=False))
