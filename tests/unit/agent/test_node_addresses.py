@@ -53,6 +53,7 @@ def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path:
     (tmp_path / "hosts").write_text(hosts)
     (tmp_path / "host.conf").write_text("multi on\n")
     script = """
+        unset GRPC_DNS_RESOLVER
         mount --bind hosts /etc/hosts && export RESOLV_HOST_CONF=$PWD/host.conf
         ip link set lo up && ip link add public up type veth peer name private && ip link set private up
         ip address add 198.18.0.2/24 dev public && ip route add default via 198.18.0.1
@@ -62,7 +63,7 @@ def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path:
         ip route add unreachable 10.9.0.5 && exec "$@"
     """
     program = """if True:
-        import socket
+        import os, socket
         from orch_agent.daemon.addresses import node_addresses
         from orch_proto.daemon_pb2 import InitClusterRequest, JoinClusterRequest
         server = socket.create_server(("", 2377), family=socket.AF_INET6, dualstack_ipv6=True)
@@ -80,6 +81,13 @@ def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path:
             assert found.advertise.host == found.data_path == expected, (remote, advertised, found)
         found = node_addresses(InitClusterRequest(), advertise_default="own", listen_default="0.0.0.0")
         assert (found.advertise.host, found.data_path) == ("own", "10.0.0.6"), found
+        # gRPC must find the name too, although no name server answers.
+        import grpc
+        listener = socket.create_server(("", 2378))
+        listener.settimeout(10)
+        connecting = grpc.channel_ready_future(grpc.insecure_channel("own:2378", [("grpc.enable_http_proxy", 0)]))
+        listener.accept()
+        os._exit(0)
     """
     command = ["unshare", "--net", "--mount", "sh", "-ec", script, "-", sys.executable, "-c", program]
     subprocess.run(command, cwd=tmp_path, check=True)
