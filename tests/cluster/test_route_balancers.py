@@ -110,6 +110,8 @@ def test_tunnel(lab: Lab) -> None:
 def test_a_shutdown_costs_no_request(lab: Lab) -> None:
     """The balancer drops a node before its ports close, so it need not retry."""
     with balanced(lab, "shutdown.example.com") as site:
+        # The balancer has only just started, and may not have checked this node yet.
+        assert lab.sites(site.host)[2].post(READY_PATH).status == 200
         daemon = lab.playground.process("orchd", 3)
         try:
             with posting([site], reconnect=True) as tally:
