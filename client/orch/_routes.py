@@ -131,7 +131,7 @@ class Routes:
 
     async def _digest(self, routes: Sequence[ServiceRoute], *, with_guards: bool) -> str:
         """Returns what a node must confirm. An old one must have dropped all that could serve a guarded host."""
-        expiries = {each.route.host: each.certificate.not_after_unix_ms for each in routes}
+        expiries = {each.route.host: 0 if each.is_covered else each.certificate.not_after_unix_ms for each in routes}
         if with_guards:
             services = {each.service.id: each.service for each in routes}.values()
             return routes_digest((each.route for each in routes), expiries.__getitem__, map(assigned_guards, services))

@@ -1421,6 +1421,7 @@ class Service(_message.Message):
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     FAILING_ROUTES_FIELD_NUMBER: _builtins.int
     GUARDS_FIELD_NUMBER: _builtins.int
+    COVERED_HOSTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -1510,7 +1511,11 @@ class Service(_message.Message):
 
     @_builtins.property
     def guards(self) -> _containers.MessageMap[_builtins.str, Global___HostGuard]:
-        """The guards in force on the hosts of the routes that it holds, by host. See docs/decisions/0103-guards.md."""
+        """The guards in force on the hosts of its routes and on `covered_hosts`. See docs/decisions/0103-guards.md."""
+
+    @_builtins.property
+    def covered_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The guarded hosts that have no route left, and that its wildcards serve. Sorted."""
 
     def __init__(
         self,
@@ -1555,10 +1560,11 @@ class Service(_message.Message):
         stopped_since_unix_ms: _builtins.int = ...,
         failing_routes: _abc.Iterable[Global___FailingRoute] | None = ...,
         guards: _abc.Mapping[_builtins.str, Global___HostGuard] | None = ...,
+        covered_hosts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "previous_spec", b"previous_spec", "spec", b"spec", "stable_revision", b"stable_revision", "trial", b"trial", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "covered_hosts", b"covered_hosts", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "entrances", b"entrances", "failing_routes", b"failing_routes", "fault", b"fault", "first_open_version", b"first_open_version", "global_nodes", b"global_nodes", "guards", b"guards", "has_completed", b"has_completed", "has_run", b"has_run", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_retiring", b"is_retiring", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "outcome", b"outcome", "pending_delete", b"pending_delete", "previous", b"previous", "previous_never_ran", b"previous_never_ran", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "revision", b"revision", "rolls_with_pod", b"rolls_with_pod", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "trial", b"trial", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015

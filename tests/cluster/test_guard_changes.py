@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
-import base64
 import json
+import os
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import wait_for
-from cluster.route_lab import Lab, service
-from cluster.strangers import knocking
+from cluster.playground_driver import Playground, Result, unique_subnet, wait_for
+from cluster.route_lab import Lab, route_lab, service
+from cluster.shared_playgrounds import build_test_image, running_playground
+from cluster.strangers import knocking, status_of
 from cluster.web_clients import Site
+from gateway.clients import DockerCli
 from orch_proto import defaults
+from orch_proto.objects_pb2 import RELEASE_OUTCOME_SUCCEEDED
+from unit.agent.guard_rig import basic
 
-pytestmark = [pytest.mark.promise, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 HOST = "closed.example.com"
 
 
+@pytest.mark.promise
 def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
     """Not during the first deploy, a change of guard, a rollback, a reload, a killed proxy or a removal."""
     playground = lab.playground
@@ -29,8 +37,7 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         playground.deploy("closed", json.dumps({"services": services, "secrets": secrets}), limit_s=150)
 
     def statuses(password: str) -> set[int]:
-        headers = {"Authorization": f"Basic {base64.b64encode(f'ann:{password}'.encode()).decode()}"}
-        return {site.post("/api", headers=headers).status for site in sites}
+        return {site.post("/api", headers=basic(f"ann:{password}")).status for site in sites}
 
     with knocking(sites[1:2], ("/", "/api")) as knocks:
         deploy("first", allow=["192.0.2.0/24"])
@@ -63,3 +70,58 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         wait_for(lambda: statuses("second") == {200}, "the remaining path")
         playground.orch("stack", "rm", "closed")
     print(list(knocks.values()))
+
+
+@pytest.mark.long
+def test_guards_outlast_dockers_commands_and_a_restore(tmp_path: Path, busybox: str) -> None:
+    """An open wildcard would serve the host at any moment at which it had no guarded route."""
+    playground = Playground(f"guards-{os.getpid()}", unique_subnet(5), tmp_path, managers=1, workers=0)
+    docker, host, backup = DockerCli(playground), "admin.shop.localhost", str(tmp_path / "backup")
+
+    def deploy(version: int, options: str | None) -> Result:
+        routes = {"web": "*.shop.localhost"} | ({} if options is None else {"admin": host + options})
+        services = {name: service(version=version if name == "admin" else 1) for name in routes}
+        for name, each in services.items():
+            del each["x-orch"]
+            each["deploy"]["labels"] = {"orch.routes": routes[name]}
+        file = playground.file(json.dumps({"services": services}))
+        result = docker("stack", "deploy", "--prune", "--detach", "-c", file, "shop")
+        wait_for(has_succeeded, "the release", 60)
+        return result
+
+    def has_succeeded() -> bool:
+        return all(each.outcome == RELEASE_OUTCOME_SUCCEEDED for each in playground.services().values())
+
+    def admitted() -> set[str]:
+        with suppress(OSError):
+            return {word for word in ("first", "second") if site.post(headers=basic(f"ann:{word}")).status == 200}
+        return set()
+
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        with route_lab(playground) as lab:
+            for word in ("first", "second"):
+                docker("secret", "create", word, "-", stdin=f"ann:{word}")
+            deploy(1, ",passwords=first")
+            root = Path(playground.file(playground.orch("route", "ca").stdout))
+            site = Site(host, str(playground.node.address), root)
+            wait_for(lambda: admitted() == {"first"}, "the guard")
+            with knocking([site]) as knocks:
+                for command in (("rollback",), ("update", "--rollback")):
+                    deploy(2, ",passwords=second")
+                    docker("service", *command, "--detach", "shop_admin")
+                    wait_for(has_succeeded, "the rollback", 60)
+                    result = docker("service", "update", "--detach", "--label-add", f"by={command[0]}", "shop_admin")
+                    assert "another guard than the label" in result.stderr
+                    wait_for(lambda: admitted() == {"second"}, "the present password")
+                deploy(2, None)
+                assert "keeps its guard" in lab.deploy("shop", web=service("*.shop.localhost")).stderr
+                assert admitted() == {"second"}
+                assert site.serial() == replace(site, host="ann.shop.localhost").serial()
+                assert host in playground.orch("route", "ls").stdout
+                for words in (("backup", backup), ("leave", "--force"), ("restore", backup)):
+                    playground.orch("cluster", *words)
+                wait_for(lambda: admitted() == {"second"}, "the restored guard", 90)
+                knocks.wait_for(401)
+            lab.deploy("shop", web=service("*.shop.localhost", host))
+            assert status_of(site) == 200

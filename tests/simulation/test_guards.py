@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
-from orch_manager.store.guards import holders
+from orch_manager.store.guards import holders, settle_guards
 from orch_manager.store.transaction import Transaction
-from orch_model.ingress.guards import assigned_guards
+from orch_model.ingress.guards import assigned_guards, assigned_routes
+from orch_model.ingress.syntax import route_name
 from orch_proto import control_pb2 as control
+from orch_proto import defaults
 from orch_proto.objects_pb2 import HostGuard, Secret, Service
 from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
@@ -24,6 +26,8 @@ CLOSED = "{host: a.test, passwords: pem}"
 OFFICE = "{host: a.test, allow: [10.0.0.0/8]}"
 LOGIN = "{host: a.test, login: auth.test/verify}"
 API = web("a.test/api")
+WILDCARD = "'*.x.localhost'"
+BELOW = "{host: a.x.localhost, passwords: pem}"
 
 
 def in_force(world: World) -> HostGuard:
@@ -38,6 +42,17 @@ def in_force(world: World) -> HostGuard:
 
 def passwords(world: World) -> str:
     return (world.cluster.store.get(Secret, in_force(world).guard.passwords_id) or Secret()).spec.data.decode()
+
+
+def assigned(world: World) -> dict[str, str]:
+    """Returns the passwords of each route that the nodes get."""
+    store, found = world.cluster.store, {}
+    for service in store.all(Service):
+        for route in assigned_routes(service):
+            assert route_name(route) not in found
+            secret = store.get(Secret, service.guards.get(route.host, HostGuard()).guard.passwords_id) or Secret()
+            found[route_name(route).replace(".x.localhost", "")] = secret.spec.data.decode()
+    return found
 
 
 def said(response: Any) -> str:
@@ -217,22 +232,109 @@ async def test_ways_around_a_guard_are_named(world: World) -> None:
 
 
 @simulated
-async def test_a_rollback_does_not_leave_a_guarded_host_to_its_wildcard(world: World) -> None:
-    """The same program would serve it openly. A deploy may do that, with a warning."""
-    wildcard, key = "{host: '*.x.test', certificate: pem}", pem("*.x.test")
-    both = f"{wildcard}, {OFFICE.replace('a.test', 'a.x.test')}"
+async def test_a_host_that_falls_to_its_wildcard_keeps_its_guard(world: World) -> None:
+    """After a deploy and after each kind of rollback, until a deploy declares it open."""
     failing = "deploy: {update_config: {failure_action: rollback}, placement: {constraints: [node.labels.a==b]}}"
-    await world.deploy(key=key, web=web(wildcard))
-    for roll_back in (world.roll_back, world.roll_back_stack, None):
+    only_wildcard = partial(world.deploy, web=web(WILDCARD))
+    await only_wildcard()
+    for undo in (only_wildcard, world.roll_back, world.roll_back_stack, None):
         await world.settle()
-        await world.deploy(key=key, web=web(both, "" if roll_back else failing, image="web:2"))
-        await asyncio.sleep(60 if roll_back else 700)
-        if roll_back:
-            assert "a.x.test keeps its present guard" in said(await roll_back())
+        await world.deploy(key="ann:one", web=web(f"{WILDCARD}, {BELOW}", "" if undo else failing, image="web:2"))
+        await asyncio.sleep(60 if undo else 700)
+        if undo:
+            assert "a.x.localhost keeps its guard" in said(await undo())
         await world.settle()
-        (service,) = holders(world.cluster.store, "a.x.test")
-        assert (service.spec.task.container.image, list(service.guards)) == ("web:1", ["a.x.test"])
-        assert "*.x.test serves a.x.test without" in said(await world.deploy(key=key, web=web(wildcard)))
+        assert list(world.routes()) == ["*.x.localhost"]
+        assert assigned(world) == {"*": "", "a": "ann:one"}
+        assert "now open" in said(await world.deploy(web=web(f"{WILDCARD}, a.x.localhost")))
+        assert not said(await only_wildcard())
+        assert assigned(world) == {"*": ""}
+
+
+@simulated
+async def test_a_covered_host_follows_its_wildcard(world: World) -> None:
+    """To other services and paths. It gets new passwords too, and ends with the wildcard."""
+    await world.deploy(key="ann:one", web=web(WILDCARD), admin=web(BELOW))
+    await world.settle()
+    assert "*.x.localhost still serves it" in said(await remove(world, "shop_admin"))
+    assert assigned(world) == {"*": "", "a": "ann:one"}
+    await world.deploy(key="ann:two", site=web(WILDCARD), api=web(f"'*.x.localhost/api', {CLOSED}"))
+    for _ in range(2):
+        assert assigned(world) == {"*": "", "*/api": "", "a": "ann:two", "a/api": "ann:two", "a.test": "ann:two"}
+        await world.settle()
+    await world.deploy(site=web(WILDCARD), api=web("a.x.localhost/docs"))
+    await world.settle()
+    assert assigned(world) == {"*": "", "a/docs": "ann:two"}
+    await remove(world, "shop_api")
+    await remove(world, "shop_site")
+    await world.deploy("blog", web=web(WILDCARD))
+    assert assigned(world) == {"*": ""}
+
+
+@simulated
+async def test_a_host_is_covered_while_its_only_holder_stands_by(world: World) -> None:
+    """The successor gets the route of a removed giver only in a later transaction."""
+
+    def remove_giver(transaction: Transaction) -> list[str]:
+        giver = transaction.edit(Service, transaction.find(Service, name="shop_old")[0].id)
+        giver.pending_delete = True
+        transaction.update(giver)
+        settle_guards(transaction)
+        return list(transaction.find(Service, name="shop_web")[0].covered_hosts)
+
+    deploy = partial(world.deploy, key="ann:one", web=web(WILDCARD))
+    await deploy(old=web(BELOW))
+    await world.settle()
+    await deploy(new=web(BELOW, "deploy: {placement: {constraints: [node.labels.a==b]}}"))
+    assert await world.cluster.store.update(remove_giver, reason="test") == ["a.x.localhost"]
+    await asyncio.sleep(10)
+    assert assigned(world) == {"*": "", "a": "ann:one"}
+    assert len(holders(world.cluster.store, "a.x.localhost")) == 1
+
+
+@simulated
+async def test_a_host_that_leaves_its_wildcard_takes_the_guard_along(world: World) -> None:
+    """A rollback restores neither an open route nor old passwords below it. The same guard needs no covering."""
+    guarded = f"{{host: {WILDCARD}, passwords: pem}}"
+    await world.deploy(key="ann:one", web=web(f"{BELOW}, b.x.localhost, c.x.localhost/api"))
+    await world.settle()
+    await world.deploy(key="ann:two", web=web(guarded, image="web:2"))
+    await world.settle()
+    assert assigned(world) == {"*": "ann:two"}
+    await world.roll_back_stack()
+    await world.settle()
+    assert assigned(world) == dict.fromkeys(("a", "b", "c/api"), "ann:two")
+
+
+@simulated
+async def test_covered_hosts_cannot_pile_up(world: World) -> None:
+    """They count for their team and for their wildcard."""
+
+    async def deploy(stack: str, host: int, paths: int) -> None:
+        routes = ", ".join(f"'*.{stack}.localhost/{number}'" for number in range(paths))
+        await world.deploy(stack, web=web(routes), admin=web(OFFICE.replace("a.test", f"h{host}.{stack}.localhost")))
+
+    await world.allow("shop", "*.shop.localhost")
+    for stack, paths in (("blog", defaults.COVERING_ROUTES // 2), ("shop", defaults.TEAM_ROUTES // 4)):
+        await deploy(stack, 1, paths)
+        await deploy(stack, 2, paths)
+        with pytest.raises((FailedPrecondition, PermissionDenied), match=r"guarded hosts below it|routes in total"):
+            await deploy(stack, 3, paths)
+
+
+@simulated
+async def test_an_update_rebinds_a_login_only_if_it_changes_it(world: World) -> None:
+    """Clients send the whole spec, whatever the user has changed."""
+    await world.deploy(web=web(LOGIN))
+    await world.deploy("auth", web=web("auth.test"))
+    spec = world.spec()
+    spec.task.container.image = "web:2"
+    await world.update(spec)
+    spec.endpoint.routes[0].guard.public.append("/hooks")
+    assert "?v=2" in said(await world.update(spec))
+    assert in_force(world).login_owner == "/stack shop"
+    spec.endpoint.routes[0].guard.login += "?v=2"
+    assert "stack auth now decides" in said(await world.update(spec))
 
 
 @simulated

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
+from copy import deepcopy
 from typing import Final
 
 from orch_model.ingress.entrances import served_routes
@@ -11,8 +12,10 @@ from orch_model.ingress.syntax import serves, wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.dispatcher_pb2 import AssignedGuard
 from orch_proto.objects_pb2 import Service
-from orch_proto.types_pb2 import Guard
+from orch_proto.types_pb2 import Guard, Route
 
+#: How a user lets another owner answer a login.
+REBIND_ADVICE: Final = "repeat `orch deploy` for this service, or change its login, for example by adding ?v=2"
 _SALT_LENGTH: Final = 32
 
 
@@ -60,6 +63,23 @@ def login_service(guard: Guard, services: Iterable[Service]) -> Service | None:
     return None if route.redirect else service
 
 
+def with_covered_hosts(service: Service, routes: list[Route]) -> list[Route]:
+    """Returns some routes of a service, followed by a copy of each wildcard route for each host that it covers."""
+    copies = []
+    for host in service.covered_hosts:
+        wildcard = wildcard_of(host)
+        for route in routes:
+            if route.host == wildcard:
+                copies.append(deepcopy(route))
+                copies[-1].host = host
+    return routes + copies
+
+
+def assigned_routes(service: Service) -> list[Route]:
+    """Returns the routes that the proxy has for a service."""
+    return with_covered_hosts(service, served_routes(service))
+
+
 def guarded_names(service: Service) -> set[str]:
     """Returns a service's guarded hosts and the wildcards that could serve them. Older nodes get none of these."""
     if service.pending_delete:
@@ -70,7 +90,7 @@ def guarded_names(service: Service) -> set[str]:
 def assigned_guards(service: Service) -> dict[str, AssignedGuard]:
     """Returns the guards of the hosts that a service serves as nodes get them, but without the digests."""
     assigned = {}
-    for host in {route.host for route in served_routes(service) if route.host in service.guards}:
+    for host in {route.host for route in assigned_routes(service) if route.host in service.guards}:
         stored = service.guards[host]
         guard = stored.guard
         assigned[host] = AssignedGuard(allow=guard.allow, login=guard.login, public=guard.public)

@@ -7,9 +7,10 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from orch_model.ingress.entrances import held_routes, served_routes
+from orch_model.ingress.entrances import held_routes
+from orch_model.ingress.guards import assigned_routes
 from orch_model.ingress.options import ROUTE_OPTIONS
-from orch_model.ingress.syntax import route_name
+from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_proto.dispatcher_pb2 import AssignedGuard
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, CertificateStatus, FailingRoute, Service
 from orch_proto.types_pb2 import Guard, Route
@@ -40,6 +41,11 @@ class ServiceRoute:
     def target(self) -> str:
         """Where requests go: ``port 8080``, or ``redirect to shop.example.com``."""
         return f"redirect to {self.route.redirect}" if self.route.redirect else f"port {self.route.port}"
+
+    @property
+    def is_covered(self) -> bool:
+        """Whether it is the copy of a wildcard's route for a host that keeps its guard. It shares that certificate."""
+        return self.route.host in self.service.covered_hosts
 
     @property
     def guard(self) -> Guard | None:
@@ -92,9 +98,10 @@ def service_routes(services: Iterable[Service]) -> list[ServiceRoute]:
     """Returns the routes of services, ordered by host and path. A service that is being removed has none."""
     found = []
     for service in services:
-        if routes := served_routes(service):
+        if routes := assigned_routes(service):
             named = certificate_ids(service)
             by_host = {each.host: each for each in service.certificates if each.certificate_id == named.get(each.host)}
+            by_host |= {host: by_host.get(wildcard_of(host), CertificateStatus()) for host in service.covered_hosts}
             found += [ServiceRoute(route, service, by_host.get(route.host, CertificateStatus())) for route in routes]
     return sorted(found, key=lambda each: (each.route.host, each.route.path))
 

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from orch_model.ingress.entrances import served_routes
-from orch_model.ingress.guards import login_host, login_service, may_decide_for, owner_key, owner_name, owner_team
+from orch_model.ingress.guards import (
+    REBIND_ADVICE,
+    assigned_routes,
+    login_host,
+    login_service,
+    may_decide_for,
+    owner_key,
+    owner_name,
+    owner_team,
+)
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.modes import is_stopped, start_command
 from orch_model.services.task_counts import count_tasks
@@ -22,7 +30,7 @@ def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         return
     by_host: dict[str, list[Service]] = {}
     for service in sorted(snapshot.services.values(), key=lambda each: each.spec.annotations.name):
-        for host in {route.host for route in served_routes(service)}:
+        for host in {route.host for route in assigned_routes(service)}:
             by_host.setdefault(host, []).append(service)
     for host, services in by_host.items():
         guarded = next((each for each in services if host in each.guards and not is_stopped(each)), None)
@@ -43,11 +51,11 @@ def _login_trouble(
         return f"{subject} belongs to another team", "Use a login service of the same team, or of the administrators."
     if found is None:
         is_hidden = snapshot.info.team not in ("", owner_team(stored.login_owner))
-        advice = "Deploy the login service with that route. If it is in a new stack, then deploy this service again."
+        advice = f"Deploy the login service with that route. If it is in a new stack, then {REBIND_ADVICE}."
         return None if is_hidden else (f"{subject} leads to no service", advice)
     if owner_key(found) != stored.login_owner:
         cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the guard was set"
-        return cause, "If that may decide who enters, deploy this service again."
+        return cause, f"If that may decide who enters, {REBIND_ADVICE}."
     name = found.spec.annotations.name
     if is_stopped(found):
         return f"its login service {name} is stopped", f"Start it: `{start_command(found)}`."

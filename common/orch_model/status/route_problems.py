@@ -31,7 +31,7 @@ def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
     found = [*_node_problems(snapshot, routes), *_proxy_problems(snapshot)] if routes else []
     found += _old_node_problems(snapshot, routes)
     first_keys: dict[str, str] = {}
-    by_service_and_host = {(each.service.id, each.route.host): each for each in routes}
+    by_service_and_host = {(each.service.id, each.route.host): each for each in routes if not each.is_covered}
     for route in by_service_and_host.values():
         if finding := _check_certificate(route, snapshot.now_unix_ms):
             caused_by = first_keys.get(route.route.host, "")  # services may share a host

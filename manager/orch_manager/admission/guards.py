@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from copy import deepcopy
 from typing import Final, NamedTuple
 
 from orch_manager.state.queries import name_of
@@ -12,8 +13,10 @@ from orch_manager.store.guards import (
     bound_guard,
     declaring_routes,
     guard_of,
+    guarded_below,
     held_hosts,
     holders,
+    present_guard,
     routed_login_owner,
     with_settled_guards,
 )
@@ -21,10 +24,12 @@ from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.compatibility import knows_guards, with_versions
-from orch_model.ingress.guards import login_host, may_decide_for, owner_name, owner_team
+from orch_model.ingress.entrances import held_routes
+from orch_model.ingress.guards import REBIND_ADVICE, login_host, may_decide_for, owner_name, owner_team
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
+from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STATE_READY, HostGuard, Secret, Service, Stack
 from orch_proto.types_pb2 import Guard, Route
 from orch_rpc.authorization import current_call
@@ -44,7 +49,7 @@ class AdmittedGuards(NamedTuple):
 
 
 def admit_guards(
-    reader: StoreReader, written: Collection[StoreObject], declarers: Collection[str], what: str
+    reader: StoreReader, written: Collection[StoreObject], declarers: Collection[str], what: str, *, is_deploy: bool
 ) -> AdmittedGuards:
     """Checks what a request does to guards.
 
@@ -53,25 +58,17 @@ def admit_guards(
         written: what it creates and updates. The services get their guards, which saves a second write.
         declarers: the names of the services whose specs the user has sent. A rollback has none.
         what: the first part of error messages.
+        is_deploy: whether the specs come from a file. An update repeats what is stored, so only its changes count.
 
     Raises:
-        OrchError: the passwords are not valid, or the login service is another team's.
+        OrchError: the passwords are not valid, the login service is another team's, or a wildcard has too many guards.
     """
     after = PendingState(reader)
     for item in written:
         after.set(type(item), item.id, item)
     declaring = [service for name in declarers for service in after.find(Service, name=name)]
-    declared: dict[str, HostGuard | None] = {}
-    warnings: list[str] = []
-    for service in declaring:
-        for host, route in declaring_routes(service).items():
-            present = guard_of(reader, host)
-            if route.HasField("guard"):
-                guard = declared[host] = _admit(after, service, route, present or HostGuard(), what)
-                warnings += _login_warnings(after, host, guard, present or HostGuard())
-            elif present is not None:
-                declared[host] = None
-                warnings.append(f"{host} is now open to everyone: its route no longer has {_parts(present.guard)}")
+    declared, warnings = _declarations(reader, after, declaring, what, is_deploy=is_deploy)
+    declared |= dict(_with_new_passwords(reader, after, declaring, declared))
     edited = {item.id: item for item in written if isinstance(item, Service)}
     if not declarers:
         declared.update(_guards_of_returning_paths(reader, after, edited.values()))
@@ -82,7 +79,8 @@ def admit_guards(
             edited[service.id].CopyFrom(service)
     touched = (*declaring, *edited.values(), *filter(None, originals.values()))
     hosts = sorted({host for service in touched for host in held_hosts(service)})
-    warnings += _wildcard_warnings(reader, after, hosts)
+    if declarers:
+        _check_wildcards(reader, after, hosts, what)
     changed = [host for host in hosts if guard_of(after, host) not in (None, guard_of(reader, host))]
     return AdmittedGuards(declared, [*warnings, *_gap_warnings(after, hosts), *_node_warnings(reader, changed)])
 
@@ -91,9 +89,68 @@ def declare_guards(
     transaction: Transaction, written: Collection[Service], declarers: Collection[str], what: str
 ) -> list[str]:
     """Applies `admit_guards` to services that a transaction is about to write. Returns the warnings."""
-    declared, warnings = admit_guards(transaction, written, declarers, what)
+    declared, warnings = admit_guards(transaction, written, declarers, what, is_deploy=False)
     transaction.declared_guards.update(declared)
     return warnings
+
+
+def _declarations(
+    before: StoreReader, after: StoreReader, declaring: Iterable[Service], what: str, *, is_deploy: bool
+) -> tuple[dict[str, HostGuard | None], list[str]]:
+    """Returns the guards that some services declare, and warnings."""
+    declared: dict[str, HostGuard | None] = {}
+    warnings: list[str] = []
+    for service in declaring:
+        for host, route in declaring_routes(service).items():
+            present = present_guard(before, host, [service]) or HostGuard()
+            if not route.HasField("guard"):
+                if present.HasField("guard"):
+                    declared[host] = None
+                if guard_of(before, host):
+                    warnings.append(f"{host} is now open to everyone: its route no longer has {_parts(present.guard)}")
+            elif is_deploy or route.guard != present.guard:
+                guard = declared[host] = _admit(after, service, route, present, what)
+                if not is_deploy and route.guard.login == present.guard.login:
+                    guard.login_owner = present.login_owner
+                warnings += _login_warnings(after, host, guard, present)
+    return declared, warnings
+
+
+def _with_new_passwords(
+    before: StoreReader, after: StoreReader, declaring: Collection[Service], declared: Guards
+) -> Iterator[tuple[str, HostGuard]]:
+    """Yields the owner's guards that no route declares, if a declared guard has new content for their secret."""
+    latest = {each.guard.passwords: each.guard.passwords_id for each in declared.values() if each}
+    if not any(latest):
+        return
+    ids = {service.id for service in declaring}
+    for stack_id in {service.stack_id for service in declaring if service.stack_id}:
+        ids.update(service.id for service in before.find(Service, stack_id=stack_id))
+    with_route = {host for key in ids for host in declaring_routes(after.get(Service, key) or Service())}
+    for key in ids:
+        for host, kept in (before.get(Service, key) or Service()).guards.items():
+            secret_id = latest.get(kept.guard.passwords)
+            if secret_id and secret_id != kept.guard.passwords_id and host not in with_route:
+                renewed = deepcopy(kept)
+                renewed.guard.passwords_id = secret_id
+                yield host, renewed
+
+
+def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[str], what: str) -> None:
+    """Limits the routes that covered hosts could need. A removal or a rollback, which covers them, is never refused."""
+    for wildcard in sorted(set(map(wildcard_of, hosts))):
+        count = _covering_routes(after, wildcard)
+        if count > defaults.COVERING_ROUTES and count > _covering_routes(before, wildcard):
+            why = (
+                f"the routes of {wildcard} times the guarded hosts below it would be {count}, "
+                f"and the limit is {defaults.COVERING_ROUTES}"
+            )
+            raise FailedPrecondition(what, why, "use another domain for further hosts, or fewer paths")
+
+
+def _covering_routes(reader: StoreReader, wildcard: str) -> int:
+    paths = {route.path for each in holders(reader, wildcard) for route in held_routes(each) if route.host == wildcard}
+    return len(paths) * len(guarded_below(reader, wildcard)) if paths else 0
 
 
 def _guards_of_returning_paths(
@@ -103,7 +160,9 @@ def _guards_of_returning_paths(
     for service in restored:
         stack = before.get(Stack, service.stack_id) or Stack()
         for host in held_hosts(service):
-            if holders(before, host) or any(host in declaring_routes(each) for each in holders(after, host)):
+            if holders(before, host) or present_guard(before, host, [service]):
+                continue
+            if any(host in declaring_routes(each) for each in holders(after, host)):
                 continue
             routes = (route for old in stack.history for spec in old.spec.services for route in spec.endpoint.routes)
             last = next((route for route in routes if route.host == host and not route.path), Route())
@@ -149,7 +208,7 @@ def _login_warnings(after: StoreReader, host: str, new: HostGuard, present: Host
     if routed_login_owner(after, new.guard) != new.login_owner:
         yield (
             f"{host} admits nobody until {_shown(new.login_owner)} routes {login}: "
-            "if another stack is to do that, deploy it, and then this one again"
+            f"if another stack is to do that, deploy it, and then {REBIND_ADVICE}"
         )
     elif login_host(new.guard) == login_host(present.guard) and new.login_owner != present.login_owner:
         yield f"{_shown(new.login_owner)} now decides who enters {host}, instead of {_shown(present.login_owner)}"
@@ -178,20 +237,22 @@ def _gap_warnings(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
             )
         elif not is_guarded and guard_of(after, wildcard_of(host)):
             yield f"{host} is open: it has a route of its own, so repeat the guard of {wildcard_of(host)} there"
+    yield from _wildcard_warnings(after, touched - routed)
     for service in staying:
         if touched & held_hosts(service):
             yield from _bypass_warnings(service)
 
 
-def _wildcard_warnings(before: StoreReader, after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
-    for host in hosts:
+def _wildcard_warnings(after: StoreReader, unrouted: Iterable[str]) -> Iterator[str]:
+    """Names the hosts that a wildcard covers, or will cover when their routes have left."""
+    for host in sorted(unrouted):
         wildcard = wildcard_of(host)
-        present = guard_of(before, host)
-        if present in (None, guard_of(after, wildcard)) or host == wildcard:
-            continue
-        is_routed = any(host in declaring_routes(service) for service in holders(after, host))
-        if not is_routed and not all(map(is_leaving, holders(after, wildcard))):
-            yield f"{wildcard} serves {host} without that host's guard: to keep it closed, give it a route with a guard"
+        has_own_guard = guard_of(after, host) not in (None, guard_of(after, wildcard))
+        if has_own_guard and not all(map(is_leaving, holders(after, wildcard))):
+            yield (
+                f"{host} keeps its guard, because {wildcard} still serves it: "
+                f"to end that, add the route {host} with the guard of the wildcard, if any, and then remove it"
+            )
 
 
 def _bypass_warnings(service: Service) -> Iterator[str]:

@@ -12,7 +12,7 @@ from orch_manager.state.own_certificates import read_own_certificate
 from orch_manager.state.routes import Claim, Claims, Owner, route_owner
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.entrances import held_routes, routes_among
-from orch_model.ingress.syntax import route_name
+from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.effects import needs_new_tasks
 from orch_model.services.modes import most_tasks
@@ -46,6 +46,8 @@ class _Load(NamedTuple):
     #: Each is a host and a path.
     routes: set[tuple[str, str]]
     tasks: int
+    #: The hosts that have a guard, or will get one.
+    guarded: set[str]
 
 
 def admit_routes(
@@ -135,10 +137,20 @@ def _check_totals(
 
 
 def _totals(loads: Collection[_Load]) -> tuple[int, int, int]:
-    """Returns the numbers of hosts, of routes, and of servers in the proxy."""
-    routes = {route for load in loads for route in load.routes}
-    hosts = {host for host, _ in routes}
-    return len(hosts), len(routes), sum(len(load.routes) * load.tasks for load in loads)
+    """Returns the numbers of hosts, of routes, and of servers in the proxy.
+
+    A wildcard's routes count again for each guarded host below it, which they serve once it loses its own.
+    """
+    below: dict[str, set[str]] = {}
+    for host in {host for load in loads for host in load.guarded}:
+        below.setdefault(wildcard_of(host), set()).add(host)
+    routes: set[tuple[str, str]] = set()
+    servers = 0
+    for load in loads:
+        own = load.routes | {(host, path) for name, path in load.routes for host in below.get(name, ())}
+        routes |= own
+        servers += len(own) * load.tasks
+    return len({host for host, _ in routes}), len(routes), servers
 
 
 def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> _Load:
@@ -152,7 +164,8 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
         # In a deploy, another service may restart this one, renew its pod or take over its routes.
         may_keep = request.stack or needs_new_tasks(current.spec, spec)
         routes += held_routes(current) if may_keep else routes_among(current.entrances)
-    return _Load({(route.host, route.path) for route in routes}, tasks)
+    guarded = {route.host for route in routes if route.HasField("guard")}.union(current.guards if current else ())
+    return _Load({(route.host, route.path) for route in routes}, tasks, guarded)
 
 
 def _check_certificate(

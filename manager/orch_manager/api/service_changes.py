@@ -98,8 +98,7 @@ def write_spec(
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         job_schedules.start_run(edited, now_ms, "the job was restarted")
-    declares = not rollback and (not is_restart or spec.endpoint.routes != service.spec.endpoint.routes)
-    about_guards += declare_guards(transaction, written, [name_of(edited)] if declares else [], what)
+    about_guards += declare_guards(transaction, written, [] if rollback else [name_of(edited)], what)
     found = about_guards + data_warnings(transaction, written)
     for each in written:
         if rollback and not is_job(service):

@@ -7,8 +7,9 @@ import hashlib
 from copy import deepcopy
 
 from orch_manager.store.tables import StoreReader
-from orch_model.ingress.guards import assigned_guards
+from orch_model.ingress.guards import assigned_guards, with_covered_hosts
 from orch_model.ingress.passwords import parse_passwords
+from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Secret, Service
 
@@ -17,6 +18,7 @@ def add_guards(reader: StoreReader, service: Service, header: ServiceEndpoints, 
     """Adds the guards of a header's routes. It reuses the digests in the service's `earlier` header."""
     for route in header.routes:
         route.ClearField("guard")
+    _add_covered_hosts(service, header)
     by_salt = {guard.password_salt: list(guard.password_digests) for guard in earlier.guards.values()}
     for host, guard in assigned_guards(service).items():
         if salt := guard.password_salt:
@@ -24,6 +26,19 @@ def add_guards(reader: StoreReader, service: Service, header: ServiceEndpoints, 
                 by_salt[salt] = _digests(reader.get(Secret, service.guards[host].guard.passwords_id), salt)
             guard.password_digests.extend(by_salt[salt])
         header.guards[host].CopyFrom(guard)
+
+
+def _add_covered_hosts(service: Service, header: ServiceEndpoints) -> None:
+    """Adds the routes of covered hosts. They reach the tasks of each revision as their wildcard does."""
+    own = list(header.routes)
+    for route in with_covered_hosts(service, own)[len(own) :]:
+        header.routes.append(route)
+        original = wildcard_of(route.host) + route.path
+        for targets in header.targets.values():
+            if original in targets.ports:
+                targets.ports[route_name(route)] = targets.ports[original]
+            if original in targets.protocols:
+                targets.protocols[route_name(route)] = targets.protocols[original]
 
 
 def _digests(secret: Secret | None, salt: str) -> list[bytes]:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from orch_manager.store.tables import StoreReader
 from orch_model.compatibility import prefix_covers
 from orch_model.ingress.entrances import held_routes, routes_among
+from orch_model.ingress.guards import with_covered_hosts
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_model.services.secret_variables import secret_references
@@ -59,7 +60,8 @@ def used_ids(spec: ServiceSpec) -> set[str]:
 
 def guards_as_routes(service: Service) -> list[Route]:
     """Returns routes that would declare the guards in force on a service's hosts."""
-    hosts = sorted({route.host for route in held_routes(service) if route.host in service.guards})
+    routes = with_covered_hosts(service, held_routes(service))
+    hosts = sorted({route.host for route in routes if route.host in service.guards})
     return [Route(host=host, guard=service.guards[host].guard) for host in hosts]
 
 

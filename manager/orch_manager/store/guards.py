@@ -3,10 +3,13 @@
 The store ends every transaction with `settle_guards`. A host's guard is then the first of these that exists:
 
 1. What a user has declared, which may be no guard. `admission.guards` finds that.
-2. The guard that it had before the transaction.
+2. The guard that it had before the transaction, which may be that of its wildcard.
 3. The guard in its route without a path.
 
 So code that knows nothing about guards can close a host, but can neither open it nor change who enters.
+
+A guarded host without a route would fall to its wildcard. Unless that has the same guard, the services of the wildcard
+*cover* the host: they hold it and its guard, and nodes get their routes once more under its name.
 """
 
 from __future__ import annotations
@@ -16,9 +19,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.ingress.entrances import held_routes
+from orch_model.ingress.entrances import held_routes, served_routes
 from orch_model.ingress.guards import login_host, login_service, may_decide_for, owner_key
-from orch_model.ingress.syntax import wildcard_of
+from orch_model.ingress.syntax import is_wildcard, wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto.objects_pb2 import HostGuard, Service
 from orch_proto.types_pb2 import Guard, Route
@@ -29,22 +32,43 @@ Guards = Mapping[str, HostGuard | None]
 
 def held_hosts(service: Service) -> set[str]:
     """Returns the hosts of a service. One that is being removed has none: another owner may have them already."""
-    return set() if service.pending_delete else {route.host for route in held_routes(service)}
+    return set() if service.pending_delete else _routed_hosts(service).union(service.covered_hosts)
+
+
+def _routed_hosts(service: Service) -> set[str]:
+    return {route.host for route in held_routes(service)}
 
 
 def holders(reader: StoreReader, host: str) -> list[Service]:
-    """Returns the services that hold a route of a host."""
+    """Returns the services that hold a route of a host, or cover it."""
+    covering = (service for service in reader.find(Service, guarded=host) if host in service.covered_hosts)
+    return list({service.id: service for service in (*_route_holders(reader, host), *covering)}.values())
+
+
+def _route_holders(reader: StoreReader, host: str) -> list[Service]:
     return [service for service in reader.find(Service, host=host) if not service.pending_delete]
 
 
-def guard_among(services: Iterable[Service], host: str) -> HostGuard | None:
-    """Returns the guard that the holders of a host have for it."""
-    return next((service.guards[host] for service in services if host in service.guards), None)
+def guarded_below(reader: StoreReader, wildcard: str) -> set[str]:
+    """Returns the guarded hosts that a wildcard stands for."""
+    hosts = (host for service in reader.find(Service, guarded=wildcard) for host in service.guards)
+    return {host for host in hosts if wildcard_of(host) == wildcard} - {wildcard}
 
 
 def guard_of(reader: StoreReader, host: str) -> HostGuard | None:
-    """Returns the guard in force on a host."""
-    return guard_among(holders(reader, host), host)
+    """Returns the guard that the holders of a host have for it."""
+    return _guard_among(holders(reader, host), host)
+
+
+def _guard_among(services: Iterable[Service], host: str) -> HostGuard | None:
+    return next((service.guards[host] for service in services if host in service.guards), None)
+
+
+def present_guard(reader: StoreReader, host: str, heirs: Iterable[Service]) -> HostGuard | None:
+    """Returns the guard that requests to a host meet, if the host or its wildcard has the same owner as `heirs`."""
+    name = host if holders(reader, host) else wildcard_of(host)
+    ids = {key for service in heirs for key in (service.id, service.stack_id) if key}
+    return _guard_among((each for each in holders(reader, name) if ids & {each.id, each.stack_id}), name)
 
 
 def declaring_routes(service: Service) -> dict[str, Route]:
@@ -90,7 +114,10 @@ def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | No
     for service_id, old in originals.items():
         before.set(Service, service_id, old)
         new = after.get(Service, service_id)
-        if new is None or _facts(new) == _facts(old or Service()):
+        if _facts(new or Service()) == _facts(old or Service()):
+            continue
+        hosts.update(old.guards if old else ())
+        if new is None:
             continue
         concerned[service_id] = new
         hosts |= held_hosts(new)
@@ -98,17 +125,22 @@ def with_settled_guards(after: StoreReader, originals: Mapping[str, Service | No
             new_owners[owner_key(old)] = owner_key(new)
     if new_owners:
         hosts.update(host for service in after.all(Service) for host in service.guards)
-    services = {host: holders(after, host) for host in hosts}
+    hosts |= {wildcard_of(host) for host in hosts if _route_holders(after, wildcard_of(host))}
+    hosts |= {host for wildcard in filter(is_wildcard, hosts) for host in guarded_below(before, wildcard)}
+    services = {host: _route_holders(after, host) for host in hosts}
     concerned |= {service.id: service for group in services.values() for service in group}
     # Once for each service, which may have hundreds of hosts.
     routes = {host: (each, route) for each in concerned.values() for host, route in declaring_routes(each).items()}
     guards = dict(declared)
     for host in hosts - declared.keys():
-        guards[host] = _inherited(before, host, services[host], new_owners)
+        heirs = services[host] or services.get(wildcard_of(host), [])
+        guards[host] = _inherited(before, host, heirs, new_owners)
         if guards[host] is None and host in routes:
             service, route = routes[host]
             guards[host] = bound_guard(after, service, route.guard) if route.HasField("guard") else None
-    corrected = (_with_guards(concerned[service_id], guards) for service_id in sorted(concerned))
+    unserved = hosts - {route.host for service in concerned.values() for route in served_routes(service)}
+    covered = {host for host in unserved if guards[host] not in (None, guards.get(wildcard_of(host)))}
+    corrected = (_with_guards(concerned[service_id], guards, covered) for service_id in sorted(concerned))
     return [service for service in corrected if service != concerned[service.id]]
 
 
@@ -117,16 +149,15 @@ def _facts(service: Service) -> object:
     routes = held_routes(service)
     if not routes and not service.guards:
         return None
-    declared = len(service.spec.endpoint.routes)
-    return routes, declared, dict(service.guards), service.pending_delete, service.is_retiring, owner_key(service)
+    roles = len(service.spec.endpoint.routes), served_routes(service), service.pending_delete, service.is_retiring
+    return routes, roles, dict(service.guards), list(service.covered_hosts), owner_key(service)
 
 
 def _inherited(
     before: StoreReader, host: str, services: Sequence[Service], new_owners: Mapping[str, str]
 ) -> HostGuard | None:
     """Returns the guard that a host had, unless the host has passed to another stack."""
-    ids = {key for service in services for key in (service.id, service.stack_id) if key}
-    kept = guard_among((each for each in holders(before, host) if ids & {each.id, each.stack_id}), host)
+    kept = present_guard(before, host, services)
     if kept is None or kept.login_owner not in new_owners:
         return kept
     # The login service has joined a team or a stack, and is still the same service.
@@ -134,9 +165,13 @@ def _inherited(
     return HostGuard(guard=kept.guard, login_owner=owner) if may_decide_for(owner, services[0]) else kept
 
 
-def _with_guards(service: Service, guards: Guards) -> Service:
+def _with_guards(service: Service, guards: Guards, covered: set[str]) -> Service:
+    """Returns a copy with the `guards` of some hosts. `covered` has those of them that a wildcard must cover."""
     edited = copy_of(service)
-    hosts = held_hosts(service)
+    routed = set() if service.pending_delete else _routed_hosts(service)
+    untouched = set(service.covered_hosts) - guards.keys()
+    edited.covered_hosts[:] = sorted(host for host in covered | untouched if wildcard_of(host) in routed)
+    hosts = held_hosts(edited)
     routes = declaring_routes(edited)
     for host in set(service.guards) - hosts:
         del edited.guards[host]

@@ -152,6 +152,9 @@ ROUTE_REDIRECTS: Final = _group.add("redirects in a row", 10, "count", "limit", 
 CERTIFICATE_SKEW_MS: Final = _group.add(
     "time before a route's own certificate becomes valid", 300_000, "ms", "limit", "the issuer's clock may be ahead"
 )
+COVERING_ROUTES: Final = _group.add(
+    "routes of a wildcard times guarded hosts below it", 512, "count", "limit", "each host may need a copy of each"
+)
 TEAM_HOSTS: Final = _group.add(
     "hosts that a team may route", 50, "count", "limit", "all stacks share the CA's rate limits"
 )

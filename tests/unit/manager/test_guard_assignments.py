@@ -7,6 +7,7 @@ import hashlib
 from typing import Any
 
 from followers import Follower
+from orch_manager.dispatcher.guards import add_guards
 from orch_model.compatibility import GUARDS_PROTOCOL_VERSION
 from orch_model.ingress.guards import assigned_guards
 from orch_model.ingress.listing import routes_digest
@@ -73,6 +74,18 @@ def test_an_old_node_gets_no_route_that_could_serve_a_guarded_host() -> None:
         assert list(edge.header("rest").routes) == expected
         assert bool(edge.header().routes) != bool(secret_id)
         assert not edge.header().guards
+
+
+def test_a_covered_host_reaches_each_revision_as_its_wildcard_does() -> None:
+    """Only the copy of the route has the guard."""
+    service = Service(spec={"endpoint": {"routes": [{"host": "*.example.com", "port": 80}]}}, covered_hosts=[HOST])
+    service.guards[HOST].guard.passwords_id = "users"
+    header = ServiceEndpoints(routes=service.spec.endpoint.routes)
+    header.targets[1].ports["*.example.com"] = 81
+    header.targets[1].protocols["*.example.com"] = ROUTE_PROTOCOL_H2C
+    add_guards(GuardedEdge().state, service, header, ServiceEndpoints())
+    assert (header.routes[1], list(header.guards)) == (Route(host=HOST, port=80), [HOST])
+    assert (header.targets[1].ports[HOST], header.targets[1].protocols[HOST]) == (81, ROUTE_PROTOCOL_H2C)
 
 
 def test_a_wait_notices_every_option() -> None:

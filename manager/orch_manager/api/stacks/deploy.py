@@ -177,7 +177,7 @@ class DeploymentPlanner:
     def _admit_guards(self) -> None:
         declarers = [] if self._restored else [spec.annotations.name for spec in self._spec.services]
         written = (*self._result.updates, *self._result.creates)
-        self._result.guards, warnings = admit_guards(self._reader, written, declarers, self._what)
+        self._result.guards, warnings = admit_guards(self._reader, written, declarers, self._what, is_deploy=True)
         self._result.warnings += warnings
 
     def _warn_of_kept_guards(self, restored: StackVersion) -> None:

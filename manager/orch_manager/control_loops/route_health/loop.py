@@ -16,7 +16,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.compatibility import is_converted
-from orch_model.ingress.entrances import served_routes
+from orch_model.ingress.guards import assigned_routes
 from orch_model.services.modes import desired_tasks
 from orch_model.services.pods import partner_of
 from orch_model.status.request_causes import likely_dependencies
@@ -180,4 +180,4 @@ def _may_have_woken(service: Service) -> bool:
 
 
 def _routes(service: Service) -> dict[HostAndPath, Route]:
-    return {(route.host, route.path): route for route in served_routes(service) if not route.redirect}
+    return {(route.host, route.path): route for route in assigned_routes(service) if not route.redirect}
