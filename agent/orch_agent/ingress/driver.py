@@ -24,6 +24,7 @@ from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, TIME_COUNTERS, Sample
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_agent.network.route_endpoints import RouteEndpoint
+from orch_model.ingress.syntax import is_valid_host
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto.types_pb2 import Route
@@ -154,6 +155,8 @@ class Driver:
         #: The keys that each backend has in the map of cookies.
         self._sticky_keys: dict[str, set[str]] = {}
         self._routes_of_host: Counter[str] = Counter()
+        #: The guarded hosts whose routes are changing. They stay in the map of hosts, so no wildcard serves them.
+        self._reserved_hosts: set[str] = set()
         #: The file names of each host's certificates. There are two while one is replaced.
         self.certificates: dict[str, list[str]] = {}
         #: The names of the maps, lists and backends whose files are out of date.
@@ -282,6 +285,9 @@ class Driver:
     async def guard_routes(self, services: Iterable[dispatcher.ServiceEndpoints]) -> None:
         """Applies guards to the routes that HAProxy already has. That needs no network, free backend or reload."""
         for service in services:
+            for host in filter(is_valid_host, service.guards):
+                self._reserved_hosts.add(host)
+                await self._set_host(host)
             for backend in self._by_service.get(service.service_id, {}).values():
                 if backend.route and backend.route.host in service.guards:
                     await self._guard_route(backend, backend.route, service)
@@ -316,6 +322,11 @@ class Driver:
             self._maps[GUARDS_MAP] |= entries
             self._changed_files.add(GUARDS_MAP)
         return entry
+
+    async def release_hosts(self) -> None:
+        """Leaves the hosts without routes to their wildcards. Call it when all services have been applied."""
+        while self._reserved_hosts:
+            await self._set_host(self._reserved_hosts.pop())
 
     async def remove_unused_guards(self) -> None:
         """Removes the guards that no route has named for a while."""
@@ -443,9 +454,15 @@ class Driver:
         elif old is not None and old.startswith(f"{backend.name}:"):  # otherwise another service has taken it over
             await self._set_entry(config.ROUTES_MAP, key, None)
             self._routes_of_host[host] -= 1
+            if guards.named_in(old):
+                self._reserved_hosts.add(host)
         if not self._routes_of_host[host]:
             del self._routes_of_host[host]
-        await self._set_entry(config.HOSTS_MAP, host, "on" if host in self._routes_of_host else None)
+        await self._set_host(host)
+
+    async def _set_host(self, host: str) -> None:
+        is_known = host in self._routes_of_host or host in self._reserved_hosts
+        await self._set_entry(config.HOSTS_MAP, host, "on" if is_known else None)
 
     async def _set_server(self, backend: Backend, key: ServerKey, new: Server) -> None:
         name = f"{backend.name}/{key.name}"

@@ -278,10 +278,12 @@ class Ingress:
             loses_routes = bool(lost.get(service_id))
             return loses_routes, -driver.missing_backends(changed[service_id], service_id)
 
+        has_postponed = False
         for service_id in sorted(changed, key=rank):
             routes = changed[service_id]
             if driver.missing_backends(routes, service_id) > len(driver.free):
                 self._changed.add(service_id)
+                has_postponed = True
                 continue
             service = services[service_id]
             is_complete = await driver.set_service(service_id, routes, service)
@@ -291,6 +293,8 @@ class Ingress:
             else:
                 self._served.pop(service_id, None)
                 self._served_guards.pop(service_id, None)
+        if not has_postponed:
+            await driver.release_hosts()
         await driver.remove_unused_guards()
         is_ready = bool(self._served) and not self._is_closing
         await driver.set_map(config.SETTINGS_MAP, desired.settings(ingress or AssignedIngress(), is_ready=is_ready))

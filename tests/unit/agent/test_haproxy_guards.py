@@ -8,11 +8,13 @@ import signal
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from orch_agent.ingress import guard_rules
 from orch_agent.ingress.config import ROUTES_MAP
+from orch_agent.ingress.driver import Driver
 from orch_agent.ingress.guard_rules import GUARDS_MAP
 from orch_agent.ingress.launcher import CONFIG_FILE
 from orch_proto.dispatcher_pb2 import AssignedGuard
@@ -271,3 +273,25 @@ async def test_upgrade_whose_reload_fails(rig: Rig) -> None:
     await until(lambda: rig.targets["open"] == {("new", 80)})
     assert (await rig.ask("open.test/")).seen["task"] == "new"
     assert (await rig.ask("shop.test/")).status == 503
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_a_wildcard_never_answers_for_a_guarded_host(rig: Rig) -> None:
+    """Not between the commands that add both, or that replace the host's routes."""
+    await rig.assign("shop", SHOP, tasks=["web"])
+    statuses: set[int] = set()
+    send = Driver._set_entry
+
+    async def send_and_knock(*arguments: Any) -> None:
+        await send(*arguments)
+        with suppress(OSError):  # there is no certificate
+            statuses.add((await rig.ask("a.x.test/")).status)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Driver, "_set_entry", send_and_knock)
+        for name in ("a.x.test/api", "a.x.test", "a.x.test/docs"):
+            await rig.assign("web", route("*.x.test"), route(name), tasks=["web"], guards={"a.x.test": passwords()})
+    assert statuses <= {401, 404}
+    await rig.assign("web", route("*.x.test"), tasks=["web"])
+    assert (await rig.ask("a.x.test/")).status == 200
