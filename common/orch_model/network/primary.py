@@ -8,16 +8,16 @@ from orch_model.network.features import DIRECT_DRIVERS
 from orch_proto.objects_pb2 import Network
 
 
-def primary_network(networks: Iterable[Network | None], *, is_standalone: bool = False) -> str:
+def primary_network(networks: Iterable[Network | None], *, for_routes: bool) -> str:
     """Returns the ID of the primary one of a task's networks, or an empty string. Among equals, it is the first.
 
-    It does not depend on routes and ports, because they change while the task runs.
+    Routes prefer an encrypted network, because their TLS ends at the proxy. Published ports alone do not, or every node
+    would need that network and WireGuard. A task without either is prepared for routes, which need no restart.
     """
 
     def rank(network: Network) -> tuple[bool, ...]:
         spec = network.spec
-        if is_standalone:
-            # Its traffic stays on its node, and its ports must not move when it is connected to another network.
+        if not for_routes:
             return (not spec.internal,)
         return spec.driver != "bridge", spec.encrypted, not spec.internal
 

@@ -22,4 +22,4 @@ def route_network(reader: StoreReader, network_ids: Iterable[str]) -> str:
 
     It depends on nothing else, so a task keeps its connections while an update moves the service to other networks.
     """
-    return primary_network(reader.get(Network, network_id) for network_id in network_ids)
+    return primary_network((reader.get(Network, network_id) for network_id in network_ids), for_routes=True)

@@ -58,6 +58,8 @@ def test_the_full_name_comes_first() -> None:
         ("overlay internal,encrypted", "10.0.1.5 10.0.0.5"),
         ("macvlan bridge internal", "10.0.2.5 10.0.0.5 10.0.1.5"),
         ("bridge,standalone encrypted", "10.0.0.5 10.0.1.5"),
+        ("overlay,ports encrypted", "10.0.0.5 10.0.1.5"),
+        ("overlay,ports,routes encrypted", "10.0.1.5 10.0.0.5"),
         ("macvlan", "10.0.0.5"),
         ("overlay ipv6", "10.0.0.5"),
         ("internal ipv6", "fd00:1::5 fd00:0::5"),
@@ -74,4 +76,8 @@ def test_the_primary_network_comes_first(kinds: str, expected: str) -> None:
         own.networks.add(network_id=network.id, addresses=[f"fd00:{number}::5/64", *ipv4])
     if "standalone" in kinds:
         own.spec.standalone.SetInParent()
+    if "ports" in kinds:
+        own.endpoint.spec.ports.add(target_port=80)
+    if "routes" in kinds:
+        own.endpoint.spec.routes.add(host="shop.test", port=80)
     assert own_addresses(own, networks) == expected.split()

@@ -54,7 +54,10 @@ def own_addresses(task: objects.Task, networks: Mapping[str, objects.Network]) -
     They are all of one family, because resolvers would put IPv6 first whatever the order in /etc/hosts.
     """
     attached = (networks.get(each.network_id) for each in task.networks)
-    primary_id = primary_network(attached, is_standalone=is_standalone(task))
+    endpoint = task.endpoint.spec
+    has_only_ports = bool(endpoint.ports) and all(route.redirect for route in endpoint.routes)
+    for_routes = not is_standalone(task) and not has_only_ports
+    primary_id = primary_network(attached, for_routes=for_routes)
     ordered = sorted(task.networks, key=lambda each: each.network_id != primary_id)
     pairs = [by_family(each.addresses) for each in ordered if each.addresses]
     if not pairs:
