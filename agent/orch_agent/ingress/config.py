@@ -8,26 +8,20 @@ from collections.abc import Iterable, Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from orch_agent.ingress import error_pages, front_rules, guard_rules, sticky
+from orch_agent.ingress import error_pages, front_rules, guard_rules, route_entry, sticky
 from orch_agent.ingress.desired import ServerKey
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
+from orch_agent.ingress.maps import (
+    DRAINING,
+    HOLDING_MAP,
+    HOSTS_MAP,
+    ROUTES_MAP,
+    SETTINGS_MAP,
+    STOPPED,
+    TRUSTED_MAP,
+)
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
-#: ``HOST/PATH/`` to ``BACKEND:SERVICE:REDIRECT:PREFIX_TO_STRIP:HAS_OWN_CERTIFICATE:HSTS``. The longest key wins.
-#: `orch_agent.ingress.guards.naming` adds a last field.
-ROUTES_MAP: Final = "routes.map"
-#: The routed hosts. A wildcard does not apply to them, whatever their paths.
-HOSTS_MAP: Final = "hosts.map"
-SETTINGS_MAP: Final = "settings.map"
-TRUSTED_MAP: Final = "trusted.map"
-#: The backends without an enabled server, whose requests are held. HAProxy's own count of servers will not do: it
-#: changes a moment apart from the balancer, and a request in between gets 503.
-HOLDING_MAP: Final = "holding.map"
-#: Its values. A replacement may have to wait for a draining task, so requests are then held twice as long.
-EMPTY, DRAINING = "empty", "draining"
-#: The value for a stopped service, whose requests are answered at once.
-STOPPED: Final = "stopped"
-MAPS: Final = (guard_rules.GUARDS_MAP, SETTINGS_MAP, TRUSTED_MAP, sticky.STICKY_MAP, ROUTES_MAP, HOSTS_MAP, HOLDING_MAP)
 #: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
 #: A histogram of each backend's response times. HAProxy's own `rtime` will not do: it is a moving average over about
@@ -115,7 +109,8 @@ _PRIVATE: Final = (
 _HOLD: Final = """\
 local woken, turns, holding = {}, {}, Map.new("HOLDING_MAP", Map._str)
 core.register_action("hold", {"http-req"}, function(txn)
-  local backend, service = txn:get_var("txn.route"):match("([^:]*):([^:]*)")
+  local route = txn:get_var("txn.route")
+  local backend, service = route:match(FIELD.backend), route:match(FIELD.service_id)
   local deadline = txn.f:date(0, "ms") + HOLD_MS
   while holding:lookup(backend) and txn.f:date(0, "ms") < deadline and txn.sf:stopping() == "0" do
     if holding:lookup(backend) == "STOPPED" then return end
@@ -133,12 +128,6 @@ core.register_action("hold", {"http-req"}, function(txn)
   end
 end)
 """.replace("HOLDING_MAP", HOLDING_MAP).replace("STOPPED", STOPPED)
-
-
-def _route_has(field: int, start: str = "[^:]") -> str:
-    """Returns a test of a field of the route's entry. Unlike with ``field()``, HAProxy caches the result."""
-    return f"var(txn.route) -m reg ^{'[^:]*:' * (field - 1)}{start}"
-
 
 # Every request pays for the first test of each condition, so that is the one that is cheap and rarely true.
 _MAIN: Final = rf"""
@@ -185,13 +174,13 @@ CLIENT_ACLS
   stick-table type ipv6 size 100k expire 10s store conn_cur
   tcp-request connection track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
   tcp-request connection reject if {{ sc0_conn_cur gt CROWD }}
-  {front_rules.proxy_protocol(TRUSTED_MAP)}
+  {front_rules.PROXY_PROTOCOL}
 
   # After a reload, the old process cannot be updated. It passes the requests of its clients on to the new one.
   http-request set-log-level silent
   http-request allow if {{ stopping }}
   {guard_rules.ROUTE_QUESTION}
-  {front_rules.readiness(SETTINGS_MAP)}
+  {front_rules.READINESS}
 
   http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
   http-request set-var(txn.client) src
@@ -226,17 +215,17 @@ if {{ var(txn.zone) -m str internal }} !local_client !private_client
   http-request set-var(txn.key) var(txn.host),regsub(^[^.]+,*) unless {{ var(txn.host),map({HOSTS_MAP}) -m found }}
   http-request set-var(txn.route) var(txn.key),concat(,txn.path,/),map_beg({ROUTES_MAP})
   http-request set-var(txn.thumbprint) str(thumbprint),map({SETTINGS_MAP}) \
-if challenge !{{ var(txn.route),field(5,:) -m str True }}
+if challenge !{{ {route_entry.field("has_own_certificate")} -m str True }}
   http-request return status 200 content-type text/plain lf-string "%[path,field(4,/)].%[var(txn.thumbprint)]" \
 if {{ var(txn.thumbprint) -m found }}
   http-request return status 404 content-type text/plain string "no route for this host and path\n" \
 unless {{ var(txn.route) -m found }}
   {guard_rules.CHECK}
-  use_backend %[var(txn.route),field(1,:)] if {{ var(txn.route) -m found }}
+  use_backend %[{route_entry.field("backend")}] if {{ var(txn.route) -m found }}
   default_backend successor
-  # This also applies to the proxy's own responses. An entry from 0.1.0 may have another field in this place.
-  http-after-response set-header Strict-Transport-Security %[var(txn.route),field(6,:)] \
-if {{ {_route_has(6, "max-age=")} }} {{ var(txn.proto) -m str https }}
+  # This also applies to the proxy's own responses.
+  http-after-response set-header Strict-Transport-Security %[{route_entry.field("hsts")}] \
+if {{ {route_entry.has("hsts")} }} {{ var(txn.proto) -m str https }}
 
 # It only holds the table. An agent would take a further backend for that of a route.
 frontend {TIMES_TABLE} from clients
@@ -272,8 +261,8 @@ defaults route
   srvtcpka-cnt 3
   http-error {error_pages.DOWN}
   acl from_proxy var(txn.from_proxy) -m found
-  acl redirects {_route_has(3)}
-  acl strips {_route_has(4)}
+  acl redirects {route_entry.has("redirect")}
+  acl strips {route_entry.has("prefix_to_strip")}
   http-request redirect prefix https://%[var(txn.host)] code 308 if {{ var(txn.proto) -m str http }} !redirects
   http-request set-var(txn.started) date(0,ms)
   http-request set-var(txn.hold) be_name,map({HOLDING_MAP}) if !redirects
@@ -290,8 +279,9 @@ defaults route
   http-request allow if {{ var(txn.is_passed_on) -m found }}
   http-request return {error_pages.MAINTENANCE} \
 if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }}
-  http-request set-path "%[var(txn.route),field(4,:),concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" if strips
-  http-request redirect prefix https://%[var(txn.route),field(3,:)] code 308 if redirects
+  http-request set-path "%[{route_entry.field("prefix_to_strip")},concat(:,txn.path),regsub('^([^:]*):\\1/?',/)]" \
+if strips
+  http-request redirect prefix https://%[{route_entry.field("redirect")}] code 308 if redirects
   {guard_rules.TO_TASK}
   {_REMOVE_FORGEABLE}
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
@@ -303,7 +293,7 @@ if {{ var(txn.hold) -m found }} {{ be_name,map({HOLDING_MAP}) -m str {STOPPED} }
   http-request add-header X-Forwarded-Proto https
   http-request add-header X-Forwarded-Host %[req.fhdr(host)]
   http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]
-  http-request add-header X-Forwarded-Prefix %[var(txn.route),field(4,:)] if strips
+  http-request add-header X-Forwarded-Prefix %[{route_entry.field("prefix_to_strip")}] if strips
   {sticky.ON_REQUEST}
   {sticky.ON_RESPONSE}
   # Their clients reconnect by themselves. A stream that answers a POST has an end, and could not be resumed.
@@ -330,8 +320,8 @@ def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
 
 def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
     """Returns the files that do not depend on the routes, by name."""
-    hold = _HOLD.replace("HOLD_MS", str(hold_ms))
-    guards = guard_rules.script(hold_ms, routes_map=ROUTES_MAP, hosts_map=HOSTS_MAP, successor_socket=SUCCESSOR_SOCKET)
+    hold = route_entry.LUA_FIELDS + _HOLD.replace("HOLD_MS", str(hold_ms))
+    guards = guard_rules.script(hold_ms)
     main = _MAIN.replace("CROWD", str(crowd))
     local = (*_LOOPBACK, *local_clients)
     acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)

@@ -25,7 +25,7 @@ MAX_WEIGHT: Final = 256
 _WORD: Final = re.compile(r"[-_A-Za-z0-9]{1,128}")
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n(?:[A-Za-z0-9+/=]+\n)+-----END \1-----")
 #: A command must fit in HAProxy's buffer.
-_MAX_PATH_LENGTH: Final = 2048
+MAX_PATH_LENGTH: Final = 2048
 _H2C_SUFFIX: Final = ".h2c"
 
 
@@ -67,7 +67,7 @@ def valid_routes(service: dispatcher.ServiceEndpoints) -> dict[RouteKey, Route]:
 
 
 def _is_safe(route: Route) -> bool:
-    has_safe_path = is_valid_path(route.path) and len(route.path) <= _MAX_PATH_LENGTH
+    has_safe_path = is_valid_path(route.path) and len(route.path) <= MAX_PATH_LENGTH
     if not is_valid_host(route.host) or not has_safe_path:
         return False
     if route.redirect:
@@ -120,11 +120,6 @@ def _divide(total: int, task_ids: list[str]) -> dict[str, int]:
     """Divides a weight as evenly as integers allow. Tasks that get nothing are left out."""
     shares = {task_id: (total + index) // len(task_ids) for index, task_id in enumerate(sorted(task_ids))}
     return {task_id: weight for task_id, weight in shares.items() if weight}
-
-
-def hsts(route: Route) -> str:
-    """Returns the value of a route's Strict-Transport-Security header, or an empty string."""
-    return f"max-age={route.hsts_s}" if route.HasField("hsts_s") else ""
 
 
 def settings(ingress: dispatcher.AssignedIngress, *, is_ready: bool = False) -> dict[str, str]:

@@ -15,13 +15,24 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
-from orch_agent.errors import CommandRefused, LinkRefused
-from orch_agent.ingress import config, desired, guards, sticky
+from orch_agent.errors import LinkRefused
+from orch_agent.ingress import config, desired, sticky
+from orch_agent.ingress.certificate_list import CertificateList
 from orch_agent.ingress.dead_tasks import DeadTasks
 from orch_agent.ingress.desired import RouteKey, ServerKey
-from orch_agent.ingress.guard_rules import GUARDS_MAP
+from orch_agent.ingress.maps import (
+    DRAINING,
+    EMPTY,
+    HOLDING_MAP,
+    MAPS,
+    ROUTES_MAP,
+    STICKY_MAP,
+    STOPPED,
+    Map,
+)
 from orch_agent.ingress.process import HaproxyFiles
 from orch_agent.ingress.reports import COUNTERS, TIME_COUNTERS, Sample
+from orch_agent.ingress.route_table import RouteTable
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_agent.network.route_endpoints import RouteEndpoint
 from orch_model.ingress.syntax import is_valid_host
@@ -87,11 +98,6 @@ class Backend:
     removed_at_s: float | None = None
 
 
-def _tls_names(host: str) -> str:
-    """Browsers keep a URL's final dot in the handshake."""
-    return f"{host} {host}."
-
-
 def _ports(
     route: Route, endpoints: Sequence[RouteEndpoint], service: dispatcher.ServiceEndpoints
 ) -> dict[RouteEndpoint, int]:
@@ -148,35 +154,21 @@ class Driver:
         self._by_service: dict[str, dict[str, Backend]] = {}
         #: The services that have something to retire.
         self.retiring: set[str] = set()
-        self._maps: dict[str, dict[str, str]] = {}
-        #: The maps that a process with an older configuration lacks. Only their files change, for the next process.
-        self._unknown_maps: set[str] = set()
-        self._unused_guards = guards.UnusedGuards()
+        self.maps = {name: Map(api, name) for name in MAPS}
+        self.routes = RouteTable(self.maps)
+        self.certificates = CertificateList(api, files)
         #: The keys that each backend has in the map of cookies.
         self._sticky_keys: dict[str, set[str]] = {}
-        self._routes_of_host: Counter[str] = Counter()
-        #: The guarded hosts whose routes are changing. They stay in the map of hosts, so no wildcard serves them.
-        self._reserved_hosts: set[str] = set()
-        #: The file names of each host's certificates. There are two while one is replaced.
-        self.certificates: dict[str, list[str]] = {}
-        #: The names of the maps, lists and backends whose files are out of date.
-        self._changed_files: set[str] = set()
+        self._unsaved_backends: set[str] = set()
 
     async def read(self) -> None:
         """Reads the state from HAProxy."""
-        for name in config.MAPS:
-            entries = await self.api.map_entries(name)
-            self._maps[name] = entries or {}
-            if entries is None:
-                self._unknown_maps.add(name)
-        self._sticky_keys = sticky.keys_by_backend(self._maps[sticky.STICKY_MAP])
-        for name, host, *_ in await self.api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
-            self.certificates.setdefault(host, []).append(name)
-        for key, value in self._maps[config.ROUTES_MAP].items():
-            name, service_id, *_ = value.split(":")
-            host = key.partition("/")[0]
-            self._use(name, service_id).route = RouteKey(service_id, host, key[len(host) : -1])
-            self._routes_of_host[host] += 1
+        for each in self.maps.values():
+            await each.read()
+        await self.certificates.read()
+        self._sticky_keys = sticky.keys_by_backend(self.maps[STICKY_MAP].entries)
+        for name, route in (await self.routes.take_over()).items():
+            self._use(name, route.service_id).route = route
         for state in await self.api.servers():
             if config.SUCCESSOR not in (state.backend, state.name):
                 server = ServerKey.parse(state.name)
@@ -190,9 +182,7 @@ class Driver:
             else:  # it holds requests for a removed route, which must not reach the next one's tasks
                 self._use(name, _UNKNOWN_SERVICE).removed_at_s = time.monotonic()
                 self.retiring.add(_UNKNOWN_SERVICE)
-        hosts = dict.fromkeys(self._routes_of_host, "on")
-        await self.set_map(config.HOSTS_MAP, hosts)
-        self._changed_files = {*config.MAPS, config.CERTIFICATE_LIST, *self.backends, *self.free}
+        self._unsaved_backends = {*self.backends, *self.free}
 
     @property
     def services(self) -> set[str]:
@@ -206,141 +196,39 @@ class Driver:
 
     def save(self, extra_backends: int = 0) -> None:
         """Writes the files that have changed. Extra backends take effect with the next reload."""
-        changed, self._changed_files = self._changed_files, set()
+        changed, self._unsaved_backends = self._unsaved_backends, set()
         count = len(self.backends) + len(self.free)
         changed.update(f"b{number}" for number in range(count, count + extra_backends))
-        for name in changed.difference(config.MAPS, [config.CERTIFICATE_LIST]):
+        for name in changed:
             servers = self.backends.get(name, Backend(name)).servers
             enabled = [(key, each.address, each.weight) for key, each in servers.items() if each.weight]
             self._files.write(*config.backend_file(name, enabled))
-        for name in changed & self._maps.keys():
-            self._files.write(name, config.lines_text(self._maps[name]))
-        if config.CERTIFICATE_LIST in changed:
-            hosts = {name: _tls_names(host) for host, names in self.certificates.items() for name in names}
-            self._files.write(config.CERTIFICATE_LIST, config.lines_text(hosts))
-            self._files.keep_certificates(hosts)
+        for name, changed_map in self.maps.items():
+            if not changed_map.is_saved:
+                self._files.write(name, config.lines_text(changed_map.entries))
+                changed_map.is_saved = True
+        self.certificates.save()
 
-    # ---- maps and certificates ---------------------------------------------------------------------
-
-    async def set_map(self, name: str, entries: Mapping[str, str]) -> None:
-        """Makes a map hold exactly these entries."""
-        for key in [*entries, *(self._maps[name].keys() - entries.keys())]:
-            await self._set_entry(name, key, entries.get(key))
-
-    async def _set_entry(self, name: str, key: str, value: str | None) -> None:
-        entries = self._maps[name]
-        if entries.get(key) == value:
-            return
-        if name == config.ROUTES_MAP and guards.named_in(entries.get(key, "")):
-            self._unused_guards.may_exist = True
-        if name not in self._unknown_maps:
-            verb = "set" if key in entries else "add"
-            await self.api.do(f"del map {name} {key}" if value is None else f"{verb} map {name} {key} {value}")
-        if value is None:
-            del entries[key]
-        else:
-            entries[key] = value
-        self._changed_files.add(name)
-
-    async def set_certificate(self, host: str, pem: bytes | None) -> bool:
-        """Adds, replaces or removes a host's certificate. Returns False if it is refused; the old one then stays."""
-        names = self.certificates.setdefault(host, [])
-        name = ""
-        try:
-            if pem is not None:
-                if (file := desired.certificate_file(host, pem)) is None:
-                    raise CommandRefused("it is not PEM, or is too large")  # noqa: TRY301
-                name, text = file
-                if name not in names:
-                    await self._add_certificate(host, name, text)
-                    names.append(name)
-        except CommandRefused as error:
-            log.warning("ingress.certificate_refused", host=host, why=str(error))
-            return False
-        for old in [each for each in names if each != name]:
-            await self.api.do(f"del ssl crt-list {config.CERTIFICATE_LIST} {old}", "deleted")
-            await self.api.do(f"del ssl cert {old}", "deleted")
-            names.remove(old)
-            self._changed_files.add(config.CERTIFICATE_LIST)
-        if not names:
-            del self.certificates[host]
-        return True
-
-    async def _add_certificate(self, host: str, name: str, text: str) -> None:
-        self._files.write(name, text)
-        self._changed_files.add(config.CERTIFICATE_LIST)
-        await self.api.ask(f"new ssl cert {name}")  # it may be left over from an interrupted attempt
-        try:
-            await self.api.do(f"set ssl cert {name} <<\n{text}", "Transaction")
-            await self.api.do(f"commit ssl cert {name}", "Success")
-            # Naming the host keeps a certificate from being served for its other names, which may be another stack's.
-            await self.api.do(f"add ssl crt-list {config.CERTIFICATE_LIST} <<\n{name} {_tls_names(host)}\n", "Success")
-        except CommandRefused:
-            await self.api.ask(f"abort ssl cert {name}")
-            await self.api.ask(f"del ssl cert {name}")
-            raise
-
-    # ---- guards ------------------------------------------------------------------------------------
+    # ---- routes and servers ------------------------------------------------------------------------
 
     async def guard_routes(self, services: Iterable[dispatcher.ServiceEndpoints]) -> None:
         """Applies guards to the routes that HAProxy already has. That needs no network, free backend or reload."""
         for service in services:
             for host in filter(is_valid_host, service.guards):
-                self._reserved_hosts.add(host)
-                await self._set_host(host)
+                await self.routes.reserve_host(host)
             for backend in self._by_service.get(service.service_id, {}).values():
                 if backend.route and backend.route.host in service.guards:
                     await self._guard_route(backend, backend.route, service)
-        if config.ROUTES_MAP in self._changed_files:
+        if not self.maps[ROUTES_MAP].is_saved:
             self.save()
             await self.api.info()  # fails if HAProxy has just restarted, perhaps from the previous files
 
     async def _guard_route(self, backend: Backend, route: RouteKey, service: dispatcher.ServiceEndpoints) -> None:
-        key = f"{route.host}{route.path}/"
-        entry = self._maps[config.ROUTES_MAP].get(key, "")
-        if entry.startswith(f"{backend.name}:"):
-            await self._set_entry(config.ROUTES_MAP, key, await self._with_guard(entry, service, route.host))
-        if not self._can_serve(service, route.host):
+        await self.routes.set_guard(route, backend.name, service)
+        if not self.routes.can_serve(service, route.host):  # the requests wait for its successor
             await self._hold(backend)
-            for server_key, server in backend.servers.items():
-                await self._set_server(backend, server_key, replace(server, weight=0))
-
-    def _can_serve(self, service: dispatcher.ServiceEndpoints, host: str) -> bool:
-        """A process that does not know guards gets no servers for their hosts. It holds requests for its successor."""
-        return host not in service.guards or GUARDS_MAP not in self._unknown_maps
-
-    async def _with_guard(self, entry: str, service: dispatcher.ServiceEndpoints, host: str) -> str:
-        """Adds the host's guard to HAProxy, and returns a route's entry that names it."""
-        entry = guards.naming(entry, service, host)
-        name = guards.named_in(entry)
-        if name and guards.main_key(name) not in self._maps[GUARDS_MAP]:
-            entries = guards.entries(name, service.guards[host])
-            if not entries:
-                log.warning("ingress.guard_invalid", host=host, then="denying all requests")
-            if GUARDS_MAP not in self._unknown_maps:
-                await self.api.add_entries(GUARDS_MAP, entries)
-            self._maps[GUARDS_MAP] |= entries
-            self._changed_files.add(GUARDS_MAP)
-        return entry
-
-    async def release_hosts(self) -> None:
-        """Leaves the hosts without routes to their wildcards. Call it when all services have been applied."""
-        while self._reserved_hosts:
-            await self._set_host(self._reserved_hosts.pop())
-
-    async def remove_unused_guards(self) -> None:
-        """Removes the guards that no route has named for a while."""
-        route_entries = self._maps[config.ROUTES_MAP].values()
-        expired = self._unused_guards.expired(self._maps[GUARDS_MAP], route_entries, time.monotonic())
-        if not expired:
-            return
-        for key in expired:
-            del self._maps[GUARDS_MAP][key]
-        if GUARDS_MAP not in self._unknown_maps:
-            await self.api.replace_map(GUARDS_MAP, self._maps[GUARDS_MAP])
-        self._changed_files.add(GUARDS_MAP)
-
-    # ---- routes and servers ------------------------------------------------------------------------
+            for key, server in backend.servers.items():
+                await self._set_server(backend, key, replace(server, weight=0))
 
     def missing_backends(self, routes: Collection[RouteKey], service_id: str) -> int:
         """Returns how many more backends a service needs for its routes."""
@@ -365,12 +253,12 @@ class Driver:
         ports: dict[RouteKey | None, dict[RouteEndpoint, int]] = {
             key: _ports(route, endpoints, service)
             for key, route in routes.items()
-            if not route.redirect and self._can_serve(service, key.host)
+            if not route.redirect and self.routes.can_serve(service, key.host)
         }
         wanted = [(each.task_id, port) for of_route in ports.values() for each, port in of_route.items()]
         stopping = {each.task_id for on in service.networks for each in on.silent if each.ends_streams}
         addresses = self._targets(service_id)
-        is_complete = all(self._can_serve(service, key.host) for key in routes)
+        is_complete = all(self.routes.can_serve(service, key.host) for key in routes)
         try:
             # The old targets stay until `retire` has deleted their servers.
             addresses = await self._network.set_route_targets(service_id, [*addresses, *wanted])
@@ -410,7 +298,7 @@ class Driver:
         for key in enabled_first:
             await self._set_server(backend, key, servers[key])
         if has_servers:
-            await self._set_entry(config.HOLDING_MAP, backend.name, None)
+            await self.maps[HOLDING_MAP].set(backend.name, None)
         await self._set_route(backend, route, service)
         for key in backend.retiring:
             await self._set_server(backend, key, Server(backend.servers[key].address, weight=0))
@@ -420,13 +308,13 @@ class Driver:
         entries = sticky.entries(backend.name, enabled) if route and route.sticky else {}
         obsolete = self._sticky_keys.get(backend.name, set()) - entries.keys()
         for key in (*entries, *obsolete):
-            await self._set_entry(sticky.STICKY_MAP, key, entries.get(key))
+            await self.maps[STICKY_MAP].set(key, entries.get(key))
         self._sticky_keys[backend.name] = set(entries)
 
     async def _hold(self, backend: Backend) -> None:
         """Makes new requests wait. Afterwards, the last server can be disabled."""
-        wait = config.DRAINING if backend.retiring else config.EMPTY
-        await self._set_entry(config.HOLDING_MAP, backend.name, config.STOPPED if backend.is_stopped else wait)
+        wait = DRAINING if backend.retiring else EMPTY
+        await self.maps[HOLDING_MAP].set(backend.name, STOPPED if backend.is_stopped else wait)
         if any(server.weight for server in backend.servers.values()):
             await self.api.ask("show fd 0")  # waits for all threads, one of which may just have let a request through
 
@@ -442,27 +330,10 @@ class Driver:
             backend.removed_at_s = time.monotonic()
         if backend.route is None:
             return
-        service_id, host, path = backend.route
-        key = f"{host}{path}/"
-        old = self._maps[config.ROUTES_MAP].get(key)
-        if route is not None:
-            value = f"{backend.name}:{service_id}:{route.redirect}:{path if route.strip_path else ''}"
-            value += f":{bool(route.certificate_id)}:{desired.hsts(route)}"
-            await self._set_entry(config.ROUTES_MAP, key, await self._with_guard(value, service, host))
-            if old is None:
-                self._routes_of_host[host] += 1
-        elif old is not None and old.startswith(f"{backend.name}:"):  # otherwise another service has taken it over
-            await self._set_entry(config.ROUTES_MAP, key, None)
-            self._routes_of_host[host] -= 1
-            if guards.named_in(old):
-                self._reserved_hosts.add(host)
-        if not self._routes_of_host[host]:
-            del self._routes_of_host[host]
-        await self._set_host(host)
-
-    async def _set_host(self, host: str) -> None:
-        is_known = host in self._routes_of_host or host in self._reserved_hosts
-        await self._set_entry(config.HOSTS_MAP, host, "on" if is_known else None)
+        if route is None:
+            await self.routes.remove_route(backend.route, backend.name)
+        else:
+            await self.routes.set_route(backend.route, backend.name, route, service)
 
     async def _set_server(self, backend: Backend, key: ServerKey, new: Server) -> None:
         name = f"{backend.name}/{key.name}"
@@ -482,7 +353,7 @@ class Driver:
             await self.api.do(f"set weight {name} {new.weight}")
             await self.api.do(f"enable server {name}")
         backend.servers[key] = new
-        self._changed_files.add(backend.name)
+        self._unsaved_backends.add(backend.name)
 
     async def _end_dead_requests(self, backend: Backend) -> None:
         due = backend.dead.take_due(time.monotonic())
@@ -499,7 +370,7 @@ class Driver:
             rows = await self._read_rows(backend.name)
             for key in list(backend.retiring):
                 await self._retire_server(backend, key, rows[backend.name, key.name])
-            if backend.name in self._maps[config.HOLDING_MAP]:
+            if backend.name in self.maps[HOLDING_MAP].entries:
                 await self._hold(backend)
             if backend.removed_at_s and not backend.servers and rows[backend.name, _ROUTE_ROW][_OPEN_REQUESTS] == "0":
                 self._report_final(backend, None, rows[backend.name, _ROUTE_ROW])

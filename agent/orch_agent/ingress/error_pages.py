@@ -38,3 +38,5 @@ _HTML: Final = 'status 503 content-type "text/html; charset=utf-8" hdr Cache-Con
 #: The responses, in HAProxy's syntax.
 DOWN: Final = f'{_HTML} hdr Retry-After 5 file "$DIRECTORY/down.html"'
 MAINTENANCE: Final = f'{_HTML} hdr Retry-After 60 file "$DIRECTORY/maintenance.html"'
+#: What precedes the text of a short response that no cache may store.
+TEXT: Final = "content-type text/plain hdr Cache-Control no-store string"

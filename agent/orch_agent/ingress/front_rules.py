@@ -5,6 +5,11 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 from typing import Final
 
+from orch_agent.ingress.error_pages import TEXT
+from orch_agent.ingress.maps import (
+    SETTINGS_MAP,
+    TRUSTED_MAP,
+)
 from orch_network.limits import UPLINK_POOL
 
 #: The values in the map of trusted proxies: one that speaks HTTP, one that sends a PROXY header, and a network's tasks.
@@ -17,15 +22,12 @@ CHECKED_VARIABLE: Final = "proc.checked"
 #: These replace the destination port of a PROXY header, which is the balancer's. They say which listener took the
 #: connection. Unlike a variable, the port reaches the successor.
 BALANCED_HTTP_PORT, BALANCED_HTTPS_PORT = 1, 2
-_TEXT: Final = "content-type text/plain hdr Cache-Control no-store string"
 
-
-def proxy_protocol(trusted_map: str) -> str:
-    """Returns the rules that read a PROXY header. They run once for each connection."""
-    return f"""\
+#: These read a PROXY header. They run once for each connection.
+PROXY_PROTOCOL: Final = f"""\
 acl sends_header var(sess.peer) -m str {BALANCER}
   acl balanced dst_port {BALANCED_HTTP_PORT} {BALANCED_HTTPS_PORT}
-  tcp-request connection set-var(sess.peer) src,map_ip({trusted_map})
+  tcp-request connection set-var(sess.peer) src,map_ip({TRUSTED_MAP})
   tcp-request connection expect-proxy layer4 if sends_header
   tcp-request session accept unless sends_header
   tcp-request session set-dst-port ssl_fc,iif({BALANCED_HTTPS_PORT},{BALANCED_HTTP_PORT})
@@ -34,13 +36,11 @@ acl sends_header var(sess.peer) -m str {BALANCER}
   # With an IPv6 destination, the successor would get that form again.
   tcp-request session set-dst ipv4(0.0.0.0)
   # A router's address means another network on another node. No router has the first address of the pool.
-  tcp-request session set-src ipv4({IPv4Address(UPLINK_POOL)}) if {{ src,map_ip({trusted_map}) -m str {NETWORK} }}
-  tcp-request session track-sc0 src,ipmask(32,64) unless {{ src,map_ip({trusted_map}) -m found }}
+  tcp-request session set-src ipv4({IPv4Address(UPLINK_POOL)}) if {{ src,map_ip({TRUSTED_MAP}) -m str {NETWORK} }}
+  tcp-request session track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
   tcp-request session reject if {{ sc0_conn_cur gt CROWD }}"""
 
-
-def readiness(settings_map: str) -> str:
-    """Returns the rules that answer a health check, and note its time."""
-    return rf"""http-request return status 200 {_TEXT} "ready\n" if {{ path {READY_PATH} }} \
-{{ str({READY}),map({settings_map}) -m found }} {{ date,set-var({CHECKED_VARIABLE}) -m found }}
-  http-request return status 503 {_TEXT} "not ready\n" if {{ path {READY_PATH} }}"""
+#: These answer a health check, and note its time.
+READINESS: Final = rf"""http-request return status 200 {TEXT} "ready\n" if {{ path {READY_PATH} }} \
+{{ str({READY}),map({SETTINGS_MAP}) -m found }} {{ date,set-var({CHECKED_VARIABLE}) -m found }}
+  http-request return status 503 {TEXT} "not ready\n" if {{ path {READY_PATH} }}"""

@@ -9,10 +9,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from orch_agent.ingress import route_entry
+from orch_agent.ingress.error_pages import DOWN, TEXT
+from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
+from orch_agent.ingress.maps import (
+    GUARDS_MAP,
+    HOSTS_MAP,
+    ROUTES_MAP,
+)
 from orch_proto import defaults
 
-#: See `orch_agent.ingress.guards.entries`. The longest key wins.
-GUARDS_MAP: Final = "guards.map"
 _LOOKUP: Final = f"map_beg({GUARDS_MAP})"
 #: Only a login service may say who the user is.
 _IDENTITY_PREFIXES: Final = ("remote-", "x-auth-request-", "x-authentik-")
@@ -21,8 +27,7 @@ _PATH_HEADERS: Final = "(.*-)?(original|rewrite|override|unencoded|request)-(url
 _FORGEABLE: Final = "|".join((*_IDENTITY_PREFIXES, _PATH_HEADERS)).replace("-", "[^a-z0-9]")
 #: No program reads this as another path: it has no escapes, semicolons, backslashes, or empty or dot segments.
 _PLAIN_PATH: Final = "^(/[.]?[-_~@A-Za-z0-9][-._~@:,=+A-Za-z0-9]*)*/?$"
-_TEXT: Final = "content-type text/plain hdr Cache-Control no-store string"
-_UNAVAILABLE: Final = rf'return status 503 hdr Retry-After 5 {_TEXT} "access cannot be checked; try again later\n"'
+_UNAVAILABLE: Final = f"return {DOWN}"
 
 #: The proxy asks a login service through the successor's socket, which only its own user can open.
 #: Only such a question has no source address.
@@ -33,9 +38,9 @@ acl has_source src -m found
   http-request allow if !has_source"""
 
 #: The frontend's last rules for requests. Those for an open host pass only the first.
-CHECK: Final = rf"""http-request allow if {{ var(txn.route) -m reg ^[^@]*(@[^@]*)?$ }}
+CHECK: Final = rf"""http-request allow if {{ {route_entry.lacks("guard")} }}
   http-request redirect prefix https://%[var(txn.host)] code 308 if {{ var(txn.proto) -m str http }}
-  http-request set-var(txn.guard) var(txn.route),field(3,@)
+  http-request set-var(txn.guard) {route_entry.field("guard")}
   http-request set-var(txn.parts) var(txn.guard),concat(/parts),{_LOOKUP}
   http-request {_UNAVAILABLE} unless {{ var(txn.parts) -m found }}
   # If a task answered with 200, the next requests would pass through a tunnel.
@@ -60,10 +65,10 @@ if {{ var(txn.path) -m reg {_PLAIN_PATH} }}
   http-request allow if {{ var(req.is_public) -m found }}
 
   http-request set-var-fmt(req.address) %[var(txn.client),hex,length]/%[var(txn.client),hex] if needs_address
-  http-request return status 403 {_TEXT} "this site is closed to your address\n" \
+  http-request return status 403 {TEXT} "this site is closed to your address\n" \
 if needs_address !{{ var(txn.guard),concat(/allow/,req.address),{_LOOKUP} -m found }}
   http-request return status 401 hdr WWW-Authenticate 'Basic realm="restricted", charset="UTF-8"' \
-{_TEXT} "this site needs a name and a password\n" if needs_password !{{ var(txn.has_password) -m found }}
+{TEXT} "this site needs a name and a password\n" if needs_password !{{ var(txn.has_password) -m found }}
   http-request lua.login if needs_login
   http-request {_UNAVAILABLE} if needs_login !{{ var(txn.admitted) -m found }}"""
 
@@ -80,11 +85,16 @@ http-request del-header Authorization if {{ var(txn.has_password) -m found }}
   http-response lua.add_login_cookies if {{ var(txn.login_cookies) -m found }}"""
 
 
-def script(hold_ms: int, **file_names: str) -> str:
+def script(hold_ms: int) -> str:
     """Returns guards.lua, after the constants that it needs."""
-    constants = {name.upper(): repr(value) for name, value in (file_names | {"guards_map": GUARDS_MAP}).items()}
-    constants["IDENTITY_PREFIXES"] = f"{{{', '.join(map(repr, _IDENTITY_PREFIXES))}}}"
-    # A question may be held twice, and must then connect and get its answer.
-    constants["QUESTION_S"] = str(2 * (hold_ms + defaults.ROUTE_LOGIN_MS) // 1000)
+    constants = {
+        "ROUTES_MAP": repr(ROUTES_MAP),
+        "HOSTS_MAP": repr(HOSTS_MAP),
+        "GUARDS_MAP": repr(GUARDS_MAP),
+        "SUCCESSOR_SOCKET": repr(SUCCESSOR_SOCKET),
+        "IDENTITY_PREFIXES": f"{{{', '.join(map(repr, _IDENTITY_PREFIXES))}}}",
+        # A question may be held twice, and must then connect and get its answer.
+        "QUESTION_S": 2 * (hold_ms + defaults.ROUTE_LOGIN_MS) // 1000,
+    }
     head = "".join(f"local {name} = {value}\n" for name, value in constants.items())
-    return head + Path(__file__).with_name("guards.lua").read_text()
+    return route_entry.LUA_FIELDS + head + Path(__file__).with_name("guards.lua").read_text()

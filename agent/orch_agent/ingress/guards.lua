@@ -26,8 +26,8 @@ local function present_route(txn)
   return find_route(txn:get_var("txn.host"), txn:get_var("txn.path") or "")
 end
 
-local function owner_of(route) return route:match("@(%x+)") end
-local function guard_of(route) return route:match("@%x+@(%x+)") end
+local function owner_of(route) return route:match(FIELD.owner) end
+local function guard_of(route) return route:match(FIELD.guard) end
 local function is_localhost(host) return ("." .. host):find("%.localhost$") end
 
 -- Returns the host, the path with its query, and the owner of a guard's login service.
@@ -55,8 +55,7 @@ core.register_action("route_question", {"http-req"}, function(txn)
   path = txn.sf:path() -- without the query
   local route = find_route(host, path)
   if not route or owner_of(route) ~= owner then return end
-  local redirects = route:find("^[^:]*:[^:]*:[^:]")
-  if redirects or not may_ask(asking_host, asking_route, host, path, route) then return end
+  if route:match(FIELD.redirect) or not may_ask(asking_host, asking_route, host, path, route) then return end
   txn:set_var("txn.route", route)
   txn:set_var("txn.host", host)
   txn:set_var("txn.path", path)

@@ -1,7 +1,7 @@
 """Turns guards into the entries that `guard_rules` looks up. See docs/decisions/0103-guards.md.
 
-A route's entry ends with ``@OWNER``, and then ``@GUARD`` if it has one. A guard's ID is a hash of its content, so its
-entries never change, and one command switches a route from one guard to another. An ID without entries denies.
+A guard's ID is a hash of its content, so its entries never change, and one command switches a route from one guard to
+another. An ID without entries denies.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from collections.abc import Iterable
 from ipaddress import ip_network
 from typing import Final
 
+from orch_agent.ingress.desired import MAX_PATH_LENGTH
 from orch_model.ingress.guard_syntax import is_valid_login
 from orch_model.ingress.syntax import is_valid_path
 from orch_proto.dispatcher_pb2 import AssignedGuard, ServiceEndpoints
 
 _SALT: Final = re.compile(r"[A-Za-z0-9]{0,128}")
-_MAX_PATH_LENGTH: Final = 2048
 _DIGEST_BYTES: Final = 32
 #: A request that has just read a route's previous entry must still find that guard.
 _KEEP_S: Final = 1.0
@@ -34,15 +34,9 @@ def guard_id(service: ServiceEndpoints, host: str) -> str:
     return _hash(service.guards[host].SerializeToString(deterministic=True))
 
 
-def named_in(route_entry: str) -> str:
-    """Returns the ID of the guard that a route's entry names, or an empty string."""
-    return route_entry.partition("@")[2].partition("@")[2]
-
-
-def naming(route_entry: str, service: ServiceEndpoints, host: str) -> str:
-    """Returns a route's entry with the service's owner and the host's guard."""
-    fields = route_entry.partition(":@")[0]
-    return f"{fields}:@{_hash(service.route_owner.encode())}@{guard_id(service, host)}".removesuffix("@")
+def owner_digest(owner: str) -> str:
+    """Returns what stands for the owner of a service in the maps."""
+    return _hash(owner.encode())
 
 
 def main_key(name: str) -> str:
@@ -60,7 +54,7 @@ def entries(name: str, guard: AssignedGuard) -> dict[str, str]:
         return {}
     keys += [f"password/{digest.hex().upper()}" for digest in guard.password_digests]
     keys += [f"public{path}/" for path in guard.public]
-    login_owner = _hash(guard.login_owner.encode()) if guard.login_owner else "nobody"
+    login_owner = owner_digest(guard.login_owner) if guard.login_owner else "nobody"
     parts = ("allow" if guard.allow else "", guard.password_salt, guard.login, login_owner)
     return {f"{name}/{key}": "on" for key in keys} | {main_key(name): ":".join(parts)}
 
@@ -75,7 +69,7 @@ def _is_valid(guard: AssignedGuard) -> bool:
         and _SALT.fullmatch(guard.password_salt) is not None
         and all(len(digest) == _DIGEST_BYTES for digest in guard.password_digests)
         and all(map(is_valid_path, guard.public))
-        and all(len(each) <= _MAX_PATH_LENGTH for each in (guard.login, *guard.public))
+        and all(len(each) <= MAX_PATH_LENGTH for each in (guard.login, *guard.public))
         and "" not in guard.public
     )
 
@@ -96,11 +90,11 @@ class UnusedGuards:
         self.may_exist = True
         self._since_s: dict[str, float] = {}
 
-    def expired(self, keys: Iterable[str], route_entries: Iterable[str], now_s: float) -> list[str]:
-        """Returns the keys to remove."""
+    def expired(self, keys: Iterable[str], in_use: Iterable[str], now_s: float) -> list[str]:
+        """Returns the keys to remove, given the IDs of the guards that routes name."""
         if not self.may_exist:
             return []
-        used = set(map(named_in, route_entries))
+        used = set(in_use)
         names = {key: key.partition("/")[0] for key in keys}
         self._since_s = {name: self._since_s.get(name, now_s) for name in set(names.values()) - used}
         self.may_exist = bool(self._since_s)

@@ -27,6 +27,9 @@ from orch_agent.ingress.launcher import (
     SOCKET_VARIABLES,
     bind_port,
 )
+from orch_agent.ingress.maps import (
+    MAPS,
+)
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_network.host.port_reservations import find_port_owner, is_listened_on
 from orch_proto import defaults
@@ -185,7 +188,7 @@ class HaproxyProcess:
             directory.mkdir(exist_ok=True)
             os.chown(directory, -1, haproxy.group_id)
             directory.chmod(mode)
-        files = dict.fromkeys((*config.MAPS, config.CERTIFICATE_LIST), "") | self._fixed
+        files = dict.fromkeys((*MAPS, config.CERTIFICATE_LIST), "") | self._fixed
         files.update(config.backend_file(f"b{number}") for number in range(self._options.backends))
         files[LAUNCH_FILE] = self._launch(haproxy)  # last, because it marks HAProxy as enabled
         for name, text in files.items():

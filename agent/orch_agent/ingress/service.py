@@ -21,6 +21,10 @@ from orch_agent.ingress import config, desired, front_rules
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.driver import Driver, RouteNetwork
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
+from orch_agent.ingress.maps import (
+    SETTINGS_MAP,
+    TRUSTED_MAP,
+)
 from orch_agent.ingress.process import POLL_S, HaproxyProcess
 from orch_agent.ingress.reports import Access, Observers, Sample
 from orch_model.ingress.listing import routes_digest
@@ -269,7 +273,7 @@ class Ingress:
         ingress = assigned.ingress
         if ingress is not None:
             sources = await self._network.reserve_sources(ingress.trusted_network_ids)
-            await driver.set_map(config.TRUSTED_MAP, desired.trusted_ranges(ingress, sources))
+            await driver.maps[TRUSTED_MAP].set_all(desired.trusted_ranges(ingress, sources))
         if assigned.certificates != self._sent:
             await self._set_certificates(driver, dict(assigned.certificates))
 
@@ -294,10 +298,10 @@ class Ingress:
                 self._served.pop(service_id, None)
                 self._served_guards.pop(service_id, None)
         if not has_postponed:
-            await driver.release_hosts()
-        await driver.remove_unused_guards()
+            await driver.routes.release_hosts()
+        await driver.routes.remove_unused_guards()
         is_ready = bool(self._served) and not self._is_closing
-        await driver.set_map(config.SETTINGS_MAP, desired.settings(ingress or AssignedIngress(), is_ready=is_ready))
+        await driver.maps[SETTINGS_MAP].set_all(desired.settings(ingress or AssignedIngress(), is_ready=is_ready))
         driver.save()  # before any address is given up
         if ingress is not None:
             await self._network.release_sources()
@@ -311,11 +315,11 @@ class Ingress:
         return {*map(route_name, served)} - {*map(route_name, wanted)}
 
     async def _set_certificates(self, driver: Driver, certificates: dict[str, HostCertificate]) -> None:
-        for host in certificates.keys() | driver.certificates.keys():
+        for host in certificates.keys() | driver.certificates.by_host.keys():
             if (new := certificates.get(host)) is None:
-                await driver.set_certificate(host, None)
+                await driver.certificates.set(host, None)
                 self._certificates.pop(host, None)
-            elif new is not (self._sent or {}).get(host) and await driver.set_certificate(host, new.pem):
+            elif new is not (self._sent or {}).get(host) and await driver.certificates.set(host, new.pem):
                 self._certificates[host] = new
         self._sent = certificates
 

@@ -13,9 +13,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_agent.ingress.desired import ServerKey
+from orch_agent.ingress.maps import (
+    STICKY_MAP,
+)
 
-#: For each sticky backend: ``BACKEND`` to itself, ``VALUE@BACKEND`` to a server, and ``SERVER/BACKEND`` to its cookie.
-STICKY_MAP: Final = "sticky.map"
 _IS_STICKY: Final = "{ var(txn.sticky) -m found }"
 #: With SameSite=Lax, a POST from another site, as at the end of a login, would move the client to another task.
 _ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=None"

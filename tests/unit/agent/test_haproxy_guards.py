@@ -13,10 +13,8 @@ from typing import Any
 import pytest
 
 from orch_agent.ingress import guard_rules
-from orch_agent.ingress.config import ROUTES_MAP
-from orch_agent.ingress.driver import Driver
-from orch_agent.ingress.guard_rules import GUARDS_MAP
 from orch_agent.ingress.launcher import CONFIG_FILE
+from orch_agent.ingress.maps import GUARDS_MAP, ROUTES_MAP, Map
 from orch_proto.dispatcher_pb2 import AssignedGuard
 from orch_support.cancellation import TaskGroup
 from polling import until
@@ -123,7 +121,9 @@ async def test_an_invalid_guard_denies(rig: Rig) -> None:
         passwords(public=["/a b"]),
     ):
         await close_shop(rig, guard)
-        assert (await rig.ask("shop.test/", ANN)).status == 503
+        response = await rig.ask("shop.test/", ANN)
+        assert response.status == 503
+        assert b"Temporarily unavailable" in response.body
     await until(lambda: not (rig.directory / GUARDS_MAP).read_text())
 
 
@@ -281,7 +281,7 @@ async def test_a_wildcard_never_answers_for_a_guarded_host(rig: Rig) -> None:
     """Not between the commands that add both, or that replace the host's routes."""
     await rig.assign("shop", SHOP, tasks=["web"])
     statuses: set[int] = set()
-    send = Driver._set_entry
+    send = Map.set
 
     async def send_and_knock(*arguments: Any) -> None:
         await send(*arguments)
@@ -289,7 +289,7 @@ async def test_a_wildcard_never_answers_for_a_guarded_host(rig: Rig) -> None:
             statuses.add((await rig.ask("a.x.test/")).status)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Driver, "_set_entry", send_and_knock)
+        patch.setattr(Map, "set", send_and_knock)
         for name in ("a.x.test/api", "a.x.test", "a.x.test/docs"):
             await rig.assign("web", route("*.x.test"), route(name), tasks=["web"], guards={"a.x.test": passwords()})
     assert statuses <= {401, 404}

@@ -1,0 +1,123 @@
+"""Keeps the maps that take a request to its backend: those of routes, hosts and guards.
+
+They change in an order in which a guarded host is never open, through its own route or a wildcard's.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Mapping
+
+from orch_agent.ingress import guards
+from orch_agent.ingress.desired import RouteKey
+from orch_agent.ingress.maps import GUARDS_MAP, HOSTS_MAP, ROUTES_MAP, Map
+from orch_agent.ingress.route_entry import RouteEntry
+from orch_proto.dispatcher_pb2 import ServiceEndpoints
+from orch_proto.types_pb2 import Route
+from orch_support import loggers
+
+log = loggers.get("ingress")
+
+
+def _map_key(key: RouteKey) -> str:
+    return f"{key.host}{key.path}/"
+
+
+class RouteTable:
+    """The routes of one HAProxy process."""
+
+    def __init__(self, maps: Mapping[str, Map]) -> None:
+        self._routes = maps[ROUTES_MAP]
+        self._hosts = maps[HOSTS_MAP]
+        self._guards = maps[GUARDS_MAP]
+        self._unused_guards = guards.UnusedGuards()
+        self._routes_of_host: Counter[str] = Counter()
+        self._reserved_hosts: set[str] = set()
+
+    async def take_over(self) -> dict[str, RouteKey]:
+        """Starts from the maps as they have been read. Returns the route of each backend that has one."""
+        found = {}
+        for key, text in self._routes.entries.items():
+            entry = RouteEntry.parse(text)
+            host = key.partition("/")[0]
+            found[entry.backend] = RouteKey(entry.service_id, host, key[len(host) : -1])
+            self._routes_of_host[host] += 1
+        await self._hosts.set_all(dict.fromkeys(self._routes_of_host, "on"))
+        return found
+
+    def can_serve(self, service: ServiceEndpoints, host: str) -> bool:
+        """Returns False for a guarded host if the process has a configuration that knows no guards."""
+        return host not in service.guards or self._guards.exists
+
+    async def set_route(self, key: RouteKey, backend: str, route: Route, service: ServiceEndpoints) -> None:
+        """Adds or changes a route, with its host's guard."""
+        entry = RouteEntry(
+            backend=backend,
+            service_id=key.service_id,
+            redirect=route.redirect,
+            prefix_to_strip=key.path if route.strip_path else "",
+            has_own_certificate=str(bool(route.certificate_id)),
+            hsts=f"max-age={route.hsts_s}" if route.HasField("hsts_s") else "",
+        )
+        if self._entry(key) is None:
+            self._routes_of_host[key.host] += 1
+        await self._set_entry(key, entry, service)
+        await self._set_host(key.host)
+
+    async def set_guard(self, key: RouteKey, backend: str, service: ServiceEndpoints) -> None:
+        """Changes only the guard of a route, if it leads to this backend."""
+        entry = self._entry(key)
+        if entry is not None and entry.backend == backend:
+            await self._set_entry(key, entry, service)
+
+    async def remove_route(self, key: RouteKey, backend: str) -> None:
+        """Removes a route, unless another backend has taken it over."""
+        entry = self._entry(key)
+        if entry is None or entry.backend != backend:
+            return
+        await self._routes.set(_map_key(key), None)
+        self._routes_of_host[key.host] -= 1
+        if not self._routes_of_host[key.host]:
+            del self._routes_of_host[key.host]
+        if entry.guard:
+            self._unused_guards.may_exist = True
+            self._reserved_hosts.add(key.host)
+        await self._set_host(key.host)
+
+    async def reserve_host(self, host: str) -> None:
+        """Keeps wildcards from serving a guarded host while its routes change."""
+        self._reserved_hosts.add(host)
+        await self._set_host(host)
+
+    async def release_hosts(self) -> None:
+        """Leaves the hosts without routes to their wildcards. Call it when all services have been applied."""
+        while self._reserved_hosts:
+            await self._set_host(self._reserved_hosts.pop())
+
+    async def remove_unused_guards(self) -> None:
+        """Removes the guards that no route has named for a while."""
+        in_use = (RouteEntry.parse(text).guard for text in self._routes.entries.values())
+        await self._guards.remove_many(self._unused_guards.expired(self._guards.entries, in_use, time.monotonic()))
+
+    def _entry(self, key: RouteKey) -> RouteEntry | None:
+        text = self._routes.entries.get(_map_key(key))
+        return RouteEntry.parse(text) if text else None
+
+    async def _set_entry(self, key: RouteKey, entry: RouteEntry, service: ServiceEndpoints) -> None:
+        """Adds the host's guard, and then the entry, which gets the guard's ID and the owner."""
+        guard_id = guards.guard_id(service, key.host)
+        if guard_id and guards.main_key(guard_id) not in self._guards.entries:
+            entries = guards.entries(guard_id, service.guards[key.host])
+            if not entries:
+                log.warning("ingress.guard_invalid", host=key.host, then="denying all requests")
+            await self._guards.add_many(entries)
+        old = self._entry(key)
+        if old is not None and old.guard not in ("", guard_id):
+            self._unused_guards.may_exist = True
+        entry = entry._replace(owner=guards.owner_digest(service.route_owner), guard=guard_id)
+        await self._routes.set(_map_key(key), entry.text)
+
+    async def _set_host(self, host: str) -> None:
+        is_known = host in self._routes_of_host or host in self._reserved_hosts
+        await self._hosts.set(host, "on" if is_known else None)
