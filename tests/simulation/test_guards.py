@@ -17,7 +17,7 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import HostGuard, Secret, Service
 from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from simulation.test_route_admission import EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
+from simulation.route_rig import EVIL, READER, SERVICE, SHOP, World, pem, simulated, web
 
 pytestmark = pytest.mark.promise
 

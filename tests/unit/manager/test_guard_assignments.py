@@ -14,7 +14,7 @@ from orch_model.ingress.listing import routes_digest
 from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_proto.objects_pb2 import Cluster, Node, Secret, Service
 from orch_proto.types_pb2 import ROUTE_PROTOCOL_H2C, Route
-from unit.manager.test_route_assignments import HOST, Edge, task
+from unit.manager.edge_rig import HOST, Edge, task
 
 
 class GuardedEdge(Edge):

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterInfoResponse
-from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME, Node, Service, Task
 
 NOW = 1_800_000_000_000
 MINUTE = 60_000
+DAY = 1440 * MINUTE
+HOST = "shop.example.com"
 
 
 def healthy(managers: int = 1, replicas: int = 3) -> Snapshot:
@@ -36,3 +40,14 @@ def healthy(managers: int = 1, replicas: int = 3) -> Snapshot:
 def only(snapshot: Snapshot) -> ClusterProblem:
     (problem,) = find_problems(snapshot)
     return problem
+
+
+def routed(days_left: float = 60, lifetime_days: float = 90, **status: Any) -> Snapshot:
+    """Returns a healthy cluster whose service has two routes on one host."""
+    snapshot = healthy()
+    service, end_ms = snapshot.services["s"], NOW + int(days_left * DAY)
+    for path in ("", "/api"):
+        service.spec.endpoint.routes.add(host=HOST, path=path, port=80, certificate="pem")
+    life = {"not_before_unix_ms": end_ms - int(lifetime_days * DAY), "not_after_unix_ms": end_ms}
+    service.certificates.add(host=HOST, **{"source": CERTIFICATE_SOURCE_ACME, **life, **status})
+    return snapshot

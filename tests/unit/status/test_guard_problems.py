@@ -11,8 +11,7 @@ from orch_model.ingress.guards import owner_key
 from orch_model.status.problems import Severity, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto.objects_pb2 import Service
-from unit.status.snapshots import only
-from unit.status.test_route_problems import HOST, routed
+from unit.status.snapshots import HOST, only, routed
 
 
 def guarded(login: str, owner: str = "") -> Snapshot:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -11,24 +10,11 @@ from orch_model.status.explanation import explain
 from orch_model.status.problems import Severity, find_problems
 from orch_model.status.route_problems import NO_INGRESS, route_problems
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_ACME, CERTIFICATE_SOURCE_SECRET, NODE_STATE_DOWN, Service
-from unit.status.snapshots import MINUTE, NOW, healthy, only
+from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_SECRET, NODE_STATE_DOWN, Service
+from unit.status.snapshots import HOST, MINUTE, NOW, healthy, only, routed
 
-DAY = 1440 * MINUTE
-HOST = "shop.example.com"
 OWN = {"source": CERTIFICATE_SOURCE_SECRET}
 FAILED = {"error": "the CA is down", "next_attempt_unix_ms": NOW + 15 * MINUTE}
-
-
-def routed(days_left: float = 60, lifetime_days: float = 90, **status: Any) -> Snapshot:
-    """Returns a healthy cluster whose service has two routes on one host."""
-    snapshot = healthy()
-    service, end_ms = snapshot.services["s"], NOW + int(days_left * DAY)
-    for path in ("", "/api"):
-        service.spec.endpoint.routes.add(host=HOST, path=path, port=80, certificate="pem")
-    life = {"not_before_unix_ms": end_ms - int(lifetime_days * DAY), "not_after_unix_ms": end_ms}
-    service.certificates.add(host=HOST, **{"source": CERTIFICATE_SOURCE_ACME, **life, **status})
-    return snapshot
 
 
 @pytest.mark.parametrize(
