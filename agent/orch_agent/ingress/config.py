@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Iterable, Mapping
-from ipaddress import ip_network
 from typing import Final
 
 from orch_agent.ingress import error_pages, front_rules, guard_rules, route_entry, sticky
-from orch_agent.ingress.desired import ServerKey
+from orch_agent.ingress.desired import ServerKey, address_pattern
 from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESSOR_SOCKET
 from orch_agent.ingress.maps import (
     DRAINING,
@@ -55,8 +54,11 @@ _SUCCESSOR_SERVER: Final = f"server {SUCCESSOR} {_TO_SUCCESSOR}"
 _IS_GRPC: Final = "{ req.hdr(content-type) -m beg application/grpc }"
 #: The longest chain of trusted proxies.
 _HOPS: Final = 4
+#: An entry that is not an address makes the client 0.0.0.0. The one before it is the client's own, and the proxy's
+#: address may have rights.
 _FORWARDED: Final = "".join(
-    f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if from_proxy trusted\n"
+    f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if from_proxy trusted "
+    f"{{ req.hdr(x-forwarded-for,-{hop}) -m found }} {{ ipv4(0.0.0.0),set-var(txn.client) -m found }}\n"
     for hop in range(1, _HOPS + 1)
 )
 #: These may follow any prefix. They share one search for it, which is the slow part of `_FORGEABLE_HEADERS`.
@@ -192,12 +194,18 @@ if {{ var(txn.from_proxy) -m found }} !balanced {{ src,map_ip({TRUSTED_MAP}) -m 
   http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" {front_rules.BALANCED_HTTPS_PORT} }}
   http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
 if from_proxy {{ req.hdr(x-forwarded-proto,-1) -i http https }}
+  # After a client's quote, HAProxy would not see the comma before the address that a proxy has appended.
+  http-request deny deny_status 400 if from_proxy {{ req.fhdr(x-forwarded-for) -m sub '"' }}
+  http-request replace-value x-forwarded-for '^\[(.*)\](:[0-9]+)?$' '\1' if from_proxy
 {_FORWARDED}
   http-request track-sc1 var(txn.client),ipmask(32,64) unless from_proxy trusted
   http-request return status 429 content-type text/plain string "too many open requests\n" \
 if {{ sc1_conn_cur gt CROWD }}
   http-request return status 400 content-type text/plain string "invalid host\n" \
 unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
+  # A task must see the host that is checked here. A tunnel could name another, and so does "https://a?@b/" for some.
+  http-request deny deny_status 400 \
+if METH_CONNECT || !{{ url -m beg / }} !{{ url -i -m reg '^([*]$|https?://[-.:a-z0-9]+(/|$))' }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:),lower,rtrim(.)
   http-request set-var(txn.path) path
 
@@ -285,8 +293,9 @@ if strips
   {guard_rules.TO_TASK}
   {_REMOVE_FORGEABLE}
   # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
-  http-request del-header Connection if {{ req.hdr(connection) -i -m beg x- }}
-  http-request del-header Upgrade if {{ req.hdr(upgrade) -i -m beg h2 }}
+  # Unlike HAProxy, servers also split these lists within quotes.
+  http-request del-header Connection if {{ req.fhdr(connection) -i -m sub x- }}
+  http-request del-header Upgrade if {{ req.fhdr(upgrade) -i -m sub h2 http/ tls/ }}
   # Turning an address into text is slow, so the second header reuses it.
   http-request add-header X-Real-IP %[var(txn.client),lower,set-var(req.client)]
   http-request add-header X-Forwarded-For %[var(req.client)]
@@ -310,12 +319,7 @@ if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-st
 
 
 def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
-    """Writes IPv4 subnets in their mapped form. Otherwise HAProxy would also match 6to4 addresses against them."""
-    return [
-        f"  acl {name} {sample} -m ip "
-        + (str(subnet) if subnet.version == 6 else f"::ffff:{subnet.network_address}/{96 + subnet.prefixlen}")
-        for subnet in map(ip_network, subnets)
-    ]
+    return [f"  acl {name} {sample} -m ip {address_pattern(subnet)}" for subnet in subnets]
 
 
 def fixed_files(hold_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:

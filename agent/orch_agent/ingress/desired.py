@@ -147,7 +147,13 @@ def _ranges(texts: Iterable[str]) -> Iterator[str]:
     for text in texts:
         with suppress(ValueError):
             if "%" not in text:  # any text may follow as an IPv6 zone
-                yield str(ipaddress.ip_network(text, strict=False))
+                yield address_pattern(text)
+
+
+def address_pattern(text: str) -> str:
+    """Writes an IPv4 range in its mapped form. Otherwise HAProxy would also match 6to4 addresses against it."""
+    subnet = ipaddress.ip_network(text, strict=False)
+    return str(subnet) if subnet.version == 6 else f"::ffff:{subnet.network_address}/{96 + subnet.prefixlen}"
 
 
 def certificate_file(host: str, pem: bytes) -> tuple[str, str] | None:

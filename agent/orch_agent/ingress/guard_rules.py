@@ -43,8 +43,6 @@ CHECK: Final = rf"""http-request allow if {{ {route_entry.lacks("guard")} }}
   http-request set-var(txn.guard) {route_entry.field("guard")}
   http-request set-var(txn.parts) var(txn.guard),concat(/parts),{_LOOKUP}
   http-request {_UNAVAILABLE} unless {{ var(txn.parts) -m found }}
-  # If a task answered with 200, the next requests would pass through a tunnel.
-  http-request deny deny_status 400 if METH_CONNECT
   acl needs_address var(txn.parts),field(1,:) -m len 1:
   acl needs_password var(txn.parts),field(2,:) -m len 1:
   acl needs_login var(txn.parts),field(3,:) -m len 1:

@@ -99,7 +99,7 @@ async def test_attack(rig: Rig) -> None:
     client = await rig.connect("shop.test")
     assert [(await client.ask(*each)).status for each in (("/", ANN), ("/hooks", {}), ("/", {}))] == [200, 200, 401]
     assert (await http2(rig, "shop.test", "--user", "ann:example"))[0] == 200
-    assert (await (await rig.connect("shop.test")).ask("admin://shop.test/hooks")).seen["target"] == "/hooks"
+    assert (await (await rig.connect("shop.test")).ask("https://shop.test/hooks")).seen["target"] == "/hooks"
     names = ("Remote-User", "REMOTE_USER", "remote.user", "X_Auth-Request_Email", "X-authentik-username", "Proxy")
     forged = dict.fromkeys((*names, "X-Original-URL", "X_Rewrite_Url", "X-Forwarded-Uri", "True-Client-IP"), "forged")
     for path in ("", "hooks"):
