@@ -13,7 +13,8 @@ ROUTES_MAP: Final = "routes.map"
 HOSTS_MAP: Final = "hosts.map"
 #: See `orch_agent.ingress.guards.entries`. The longest key wins.
 GUARDS_MAP: Final = "guards.map"
-#: For each sticky backend: ``BACKEND`` to itself, ``VALUE@BACKEND`` to a server, and ``SERVER/BACKEND`` to its cookie.
+#: For each sticky backend: ``BACKEND`` to ``NAME@BACKEND`` with its cookie's name, ``VALUE@BACKEND`` to a server,
+#: and ``SERVER/NAME@BACKEND`` to that server's cookie.
 STICKY_MAP: Final = "sticky.map"
 SETTINGS_MAP: Final = "settings.map"
 TRUSTED_MAP: Final = "trusted.map"

@@ -22,11 +22,13 @@ _IS_STICKY: Final = "{ var(txn.sticky) -m found }"
 _ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=None"
 
 ON_REQUEST: Final = f"http-request set-var(txn.sticky) be_name,map({STICKY_MAP})"
-#: HAProxy cannot take a cookie's name from a variable. So the condition tries the values of all cookies, and stops at
-#: the first that gives a server's name, which has dots.
+#: HAProxy cannot take a cookie's name from a variable, and its parser misses the cookies after an open quote.
+#: So this turns ``COOKIES;NAME@BACKEND`` into ``VALUE@BACKEND``. It looks ahead for the name, to take linear time.
+_FIND_VALUE: Final = r"regsub('^(?=.*;([^@]+)(@.*))(?:.*?[; ])??\\1=([0-9a-f]+).*','\\3\\2')"
+#: The condition tries each Cookie header, and stops at the first that gives a server's name, which has dots.
 USE_SERVER: Final = (
     f"use-server %[var(txn.wanted)] if {_IS_STICKY} "
-    f"{{ req.cook,concat(@,txn.sticky),map({STICKY_MAP},none),set-var(txn.wanted) -m sub . }}"
+    f'{{ "req.fhdr(cookie),concat(;,txn.sticky),{_FIND_VALUE},map({STICKY_MAP},none),set-var(txn.wanted)" -m sub . }}'
 )
 #: A shared cache that stored the cookie would send all its clients to one task.
 ON_RESPONSE: Final = (
@@ -41,10 +43,11 @@ def entries(backend: str, servers: Iterable[ServerKey]) -> dict[str, str]:
     """Returns the map entries of a sticky backend, given the servers that take new requests."""
     found = {}
     for server in servers:
-        value = _digest(server.task_id)
+        name, value = f"__Host-orch-{_digest(server.service_id)}", _digest(server.task_id)
         found[f"{value}@{backend}"] = server.name
-        found[f"{server.name}/{backend}"] = f"__Host-orch-{_digest(server.service_id)}={value}"
-    return found | {backend: backend}
+        found[f"{server.name}/{name}@{backend}"] = f"{name}={value}"
+        found[backend] = f"{name}@{backend}"
+    return found
 
 
 def keys_by_backend(keys: Iterable[str]) -> dict[str, set[str]]:

@@ -42,6 +42,8 @@ async def test_a_client_stays_with_its_task(rig: Rig) -> None:
     jar = f'a=1.2; empty=; flag; json={{"a":1,"b":"x y"}}; {web["two"]}; {api["three"]}; z=1'
     assert await reached(rig, jar) == await reached(rig, jar, "shop.test/chat") == {"two"}
     assert await reached(rig, jar, "shop.test/api") == {"three"}
+    for others in ('screen=15"; mail=a@b; ', "a=1\r\nCookie: ", "a=1;" * 7000):
+        assert await reached(rig, others + web["one"]) == {"one"}
     assert (await rig.ask("shop.test/")).headers["cache-control"] == "private"
     assert not (await rig.ask("shop.test/", {"Cookie": jar})).headers.keys() & {"set-cookie", "cache-control"}
     assert cookie_of(await rig.ask("shop.test/", UPGRADE)) in web.values()
