@@ -26,6 +26,10 @@ STREAMS_TABLE: Final = "successor"
 #: A histogram of each backend's response times. HAProxy's own `rtime` will not do: it is a moving average over about
 #: 1,024 requests, which may span a second or a week.
 TIMES_TABLE: Final = "times"
+#: Counts the gRPC calls that each ``BACKEND/SERVER`` has failed. Their HTTP status is 200.
+FAILED_CALLS_TABLE: Final = "failed_calls"
+#: UNKNOWN, INTERNAL, UNAVAILABLE and DATA_LOSS. A client can cause the others, as with a status below 500.
+_GRPC_FAULTS: Final = "2 13 14 15"
 #: The name of the backend, and of a server in each backend, that lead to the process that took over in a reload.
 SUCCESSOR: Final = "successor"
 CERTIFICATE_LIST: Final = "certificates.list"
@@ -197,6 +201,7 @@ if from_proxy {{ req.hdr(x-forwarded-proto,-1) -i http https }}
   # After a client's quote, HAProxy would not see the comma before the address that a proxy has appended.
   http-request deny deny_status 400 if from_proxy {{ req.fhdr(x-forwarded-for) -m sub '"' }}
   http-request replace-value x-forwarded-for '^\[(.*)\](:[0-9]+)?$' '\1' if from_proxy
+  http-request replace-value x-forwarded-for '^::ffff:([0-9]+[.].*)' '\1' if from_proxy
 {_FORWARDED}
   http-request track-sc1 var(txn.client),ipmask(32,64) unless from_proxy trusted
   http-request return status 429 content-type text/plain string "too many open requests\n" \
@@ -235,9 +240,11 @@ unless {{ var(txn.route) -m found }}
   http-after-response set-header Strict-Transport-Security %[{route_entry.field("hsts")}] \
 if {{ {route_entry.has("hsts")} }} {{ var(txn.proto) -m str https }}
 
-# It only holds the table. An agent would take a further backend for that of a route.
+# These only hold tables. An agent would take a further backend for that of a route.
 frontend {TIMES_TABLE} from clients
   stick-table type string len 16 size 100k store gpc({len(RESPONSE_BOUNDS_MS)})
+frontend {FAILED_CALLS_TABLE} from clients
+  stick-table type string len 128 size 50k store conn_cnt
 
 defaults relay
   mode http
@@ -271,7 +278,10 @@ defaults route
   acl from_proxy var(txn.from_proxy) -m found
   acl redirects {route_entry.has("redirect")}
   acl strips {route_entry.has("prefix_to_strip")}
-  http-request redirect prefix https://%[var(txn.host)] code 308 if {{ var(txn.proto) -m str http }} !redirects
+  acl is_plain var(txn.proto) -m str http
+  # A browser learns a host's HSTS only from that host, over HTTPS.
+  http-request redirect prefix https://%[var(txn.host)] code 308 \
+if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   http-request set-var(txn.started) date(0,ms)
   http-request set-var(txn.hold) be_name,map({HOLDING_MAP}) if !redirects
   http-request deny deny_status 503 if {{ var(txn.hold) -m found }} {{ be_conn gt CROWD }}
@@ -309,6 +319,9 @@ if strips
   http-response set-var-fmt(txn.stream) %b/%s \
 if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-stream }}
   http-response track-sc2 var(txn.stream) table {STREAMS_TABLE} if {{ var(txn.stream) -m found }}
+  # No rule can read trailers, but a call that fails before its first message has its status in the headers.
+  http-response track-sc2 be_name,concat(/,res.server) table {FAILED_CALLS_TABLE} \
+if METH_POST {{ res.hdr_val(grpc-status) {_GRPC_FAULTS} }} {{ status 200 }} {{ srv_name,set-var(res.server) -m found }}
   # Other responses are counted by the time until their headers arrived. These rules must come last.
   http-response allow if {{ var(txn.stream) -m found }}
   http-response track-sc2 be_name table {TIMES_TABLE}

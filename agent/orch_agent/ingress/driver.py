@@ -31,7 +31,7 @@ from orch_agent.ingress.maps import (
     Map,
 )
 from orch_agent.ingress.process import HaproxyFiles
-from orch_agent.ingress.reports import COUNTERS, TIME_COUNTERS, Sample
+from orch_agent.ingress.reports import COUNTERS, FAILED_CALLS, TIME_COUNTERS, Sample
 from orch_agent.ingress.route_table import RouteTable
 from orch_agent.ingress.runtime_api import RuntimeApi
 from orch_agent.network.route_endpoints import RouteEndpoint
@@ -387,6 +387,8 @@ class Driver:
         name = f"{backend.name}/{key.name}"
         if row[_OPEN_REQUESTS] == "0" and "deleted" in await self.api.ask(f"del server {name}"):
             self._report_final(backend, key, row)
+            if FAILED_CALLS in row:
+                await self.api.ask(f"clear table {config.FAILED_CALLS_TABLE} key {name}")
             del backend.servers[key]
             backend.retiring.remove(key)
             self._counted.pop((backend.name, key.name), None)
@@ -422,11 +424,19 @@ class Driver:
         rows = await self.api.stat(_COLUMNS, backend or "-1")
         for name, times in (await self.api.table(config.TIMES_TABLE, backend)).items():
             rows[name, _ROUTE_ROW] |= times
+        for key, entry in (await self.api.table(config.FAILED_CALLS_TABLE)).items():
+            name, _, server = key.partition("/")
+            if (name, server) in rows:
+                rows[name, server][FAILED_CALLS] = entry["conn_cnt"]
         return rows
 
     def _sample(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> Sample | None:
         now = Counter(
-            {name: int(row[name]) for name in (*COUNTERS, *TIME_COUNTERS) if row.get(name, "") not in ("", "0")}
+            {
+                name: int(row[name])
+                for name in (*COUNTERS, *TIME_COUNTERS, FAILED_CALLS)
+                if row.get(name, "") not in ("", "0")
+            }
         )
         key = (backend.name, server.name if server else _ROUTE_ROW)
         before = self._counted.get(key, Counter())

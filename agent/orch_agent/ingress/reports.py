@@ -16,6 +16,8 @@ COUNTERS: Final = (
 )
 #: The further counters of a route as a whole: its responses in each bucket of `RESPONSE_BOUNDS_MS`.
 TIME_COUNTERS: Final = tuple(f"gpc{bucket}" for bucket in range(len(RESPONSE_BOUNDS_MS)))
+#: The further counter of a server: the gRPC calls that it has failed. They are also among its 2xx responses.
+FAILED_CALLS: Final = "failed_calls"
 
 
 @dataclass(frozen=True, slots=True)

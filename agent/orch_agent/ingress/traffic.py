@@ -19,7 +19,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from orch_agent.assignments import AssignedObjects
 from orch_agent.ingress.desired import RouteKey
 from orch_agent.ingress.hanging import HangDetector
-from orch_agent.ingress.reports import TIME_COUNTERS, Sample
+from orch_agent.ingress.reports import FAILED_CALLS, TIME_COUNTERS, Sample
 from orch_agent.ingress.service import Ingress
 from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
@@ -185,19 +185,21 @@ class TrafficCounter:
         sums.update(increase)
         if sample.server is None:
             series.requests = sum(sums[f"hrsp_{code}"] for code in _CODES)
-            series.errors = sums["hrsp_5xx"]
+            series.errors += increase["hrsp_5xx"]
             series.results["connection_errors"] += _left_unconnected(increase)
         else:
             # A server's statuses lack those that HAProxy makes up for it: 503 (econ), and 502 or 504 (eresp).
             # Its attempts (stot) include those that were repeated (wretr) or went to another server (wredis).
             series.requests = max(series.requests, sums["stot"] - sums["wretr"] - sums["wredis"])
-            series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"])
-            series.results["successes"] += sum(increase[f"hrsp_{code}"] for code in _CODES if code != "5xx")
+            series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"] + sums[FAILED_CALLS])
+            answered = sum(increase[f"hrsp_{code}"] for code in _CODES if code != "5xx")
+            series.results["successes"] += max(0, answered - increase[FAILED_CALLS])
             series.results["connection_errors"] += increase["econ"] + increase["eresp"]
             series.results["broken_responses"] += increase["eresp"]
             # A task's own status above 599 is in the same counter of the route.
             if whole := self._series.get((sample.route, 0)):
                 whole.results -= Counter(connection_errors=increase["hrsp_other"])
+                whole.errors += increase[FAILED_CALLS]
 
 
 def _left_unconnected(increase: Counter[str]) -> int:

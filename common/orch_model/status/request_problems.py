@@ -57,6 +57,8 @@ def _share(route: FailingRoute) -> str:
 
 
 def _cause(route: FailingRoute) -> str:
+    if route.cause == FailingRoute.CAUSE_ERROR_STATUS and route.protocol == ROUTE_PROTOCOL_H2C:
+        return f"{_CAUSES[route.cause]}, or with a gRPC error"
     return _CAUSES.get(route.cause, "the cause is unknown").format(port=route.port)
 
 

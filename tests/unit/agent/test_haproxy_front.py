@@ -202,6 +202,7 @@ async def test_hsts_and_the_page_of_a_service_that_is_down(rig: Rig) -> None:
         response = await rig.ask(f"{host}.test/")
         assert (response.status, response.headers.get(HSTS)) == (status, header), host
         assert HSTS not in (await rig.ask(f"http://{host}.test/")).headers
+    assert (await rig.ask("http://www.test/a")).headers["location"] == "https://www.test/a"
     assert (await rig.ask("busy.test/")).body == b"busy"
     down = await rig.ask("down.test/")
     assert b"Temporarily unavailable" in down.body

@@ -31,6 +31,8 @@ def echo_server(task: str) -> Any:
         async for message in messages:
             if not message:
                 await context.abort(grpc.StatusCode.NOT_FOUND, "empty")
+            if message == b"crash":
+                raise RuntimeError
             yield task.encode() + message
 
     methods: Any = {"Echo": grpc.stream_stream_rpc_method_handler(echo)}
@@ -103,6 +105,25 @@ async def test_calls(rig: Rig) -> None:
             await rig.assign("web", H2C, tasks=["plain"])
             assert (await rig.ask("shop.test/")).status in (502, 503)
             assert await errors(traffic) == 1
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_failed_calls_are_errors(rig: Rig) -> None:
+    """They count once, for the route and the version, unless the client is at fault."""
+    traffic = TrafficCounter(rig.ingress, lambda: rig.assigned)
+    async with connected(rig) as channel:
+        for message in (b"crash", b"crash", b"", b"!"):
+            await call(channel, message).code()
+        await until(lambda: not is_connected(rig.ports["a"]))
+        report = await traffic.report()
+        assert report is not None
+        assert [(each.requests, each.errors, each.successes) for each in report.counts] == [(4, 2, 0), (4, 2, 2)]
+        await rig.assign("web", H2C, tasks=["b"])
+        await until(lambda: rig.targets["web"] == {("b", 80)})
+        await rig.assign("web", H2C, tasks=["a"])
+        assert await call(channel) == b"a!"
+        assert await errors(traffic) == 0
 
 
 @pytest.mark.promise

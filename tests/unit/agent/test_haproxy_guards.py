@@ -64,7 +64,7 @@ async def test_addresses(rig: Rig) -> None:
     assert rig.assigned.ingress is not None
     rig.assigned.ingress.trusted_proxies.append("127.0.0.1")
     await rig.ingress.apply([])
-    admitted = ("127.0.8.0", "127.0.8.127", "fd00:8:7fff::5", "10.1.2.3", "10.1.2.1", "11.2.0.0", "11.1.0.1")
+    admitted = ("127.0.8.0", "127.0.8.127", "fd00:8:7fff::5", "10.1.2.3", "10.1.2.1", "11.2.0.0", "::ffff:11.1.0.1")
     denied = ("127.0.8.128", "fd00:8:8000::", "7f00:800::5", "253.0.0.8", "10.1.2.2", "127.0.8.1, 127.0.7.7", "x")
     for client in admitted + denied:
         response = await rig.ask("shop.test/", {"X-Forwarded-For": client})
