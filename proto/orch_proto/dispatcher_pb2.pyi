@@ -1633,11 +1633,14 @@ class AssignedGuard(_message.Message):
     LOGIN_FIELD_NUMBER: _builtins.int
     LOGIN_OWNER_FIELD_NUMBER: _builtins.int
     PUBLIC_FIELD_NUMBER: _builtins.int
+    LOGIN_ROUTE_PATH_FIELD_NUMBER: _builtins.int
     password_salt: _builtins.str
     """Letters and digits. If it is set, a request needs a password, even if there are no digests."""
     login: _builtins.str
     login_owner: _builtins.str
     """Only a service with this `route_owner` is asked."""
+    login_route_path: _builtins.str
+    """No route with a shorter path is asked."""
     @_builtins.property
     def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1655,10 +1658,11 @@ class AssignedGuard(_message.Message):
         login: _builtins.str = ...,
         login_owner: _builtins.str = ...,
         public: _abc.Iterable[_builtins.str] | None = ...,
+        login_route_path: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "login", b"login", "login_owner", b"login_owner", "password_digests", b"password_digests", "password_salt", b"password_salt", "public", b"public"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "login", b"login", "login_owner", b"login_owner", "login_route_path", b"login_route_path", "password_digests", b"password_digests", "password_salt", b"password_salt", "public", b"public"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1583,8 +1583,11 @@ class HostGuard(_message.Message):
 
     GUARD_FIELD_NUMBER: _builtins.int
     LOGIN_OWNER_FIELD_NUMBER: _builtins.int
+    LOGIN_ROUTE_PATH_FIELD_NUMBER: _builtins.int
     login_owner: _builtins.str
     """Identifies the stack or service that may answer `guard.login`."""
+    login_route_path: _builtins.str
+    """The path of the route that `guard.login` has led to. No route with a shorter one may answer it."""
     @_builtins.property
     def guard(self) -> _types_pb2.Guard: ...
     def __init__(
@@ -1592,10 +1595,11 @@ class HostGuard(_message.Message):
         *,
         guard: _types_pb2.Guard | None = ...,
         login_owner: _builtins.str = ...,
+        login_route_path: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "login_owner", b"login_owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "login_owner", b"login_owner", "login_route_path", b"login_route_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

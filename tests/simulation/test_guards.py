@@ -207,6 +207,36 @@ async def test_a_login_is_bound_to_its_owner(world: World) -> None:
 
 
 @simulated
+async def test_a_login_that_lets_nobody_in_gives_a_warning(world: World) -> None:
+    """Each piece of advice ends it."""
+
+    async def deploy(login: str, **others: Any) -> str:
+        return said(await world.deploy(web=web(f"{{host: a.test, login: {login}}}"), **others))
+
+    await world.deploy("auth", web=web("auth.localhost, {host: auth.test, allow: ['::1']}"))
+    assert "serves only hosts in .localhost" in await deploy("auth.localhost/verify")
+    assert "add /verify to `public` of auth.test" in await deploy("auth.test/verify")
+    await world.deploy("auth", web=web("{host: auth.test, allow: ['::1'], public: [/verify]}"))
+    assert not await deploy("auth.test/verify")
+    assert "has no route of its own" in await deploy("a.test/typo/verify", api=API)
+    assert "add /api to `public`" in await deploy("a.test/api/verify", api=API)
+    assert not await deploy("a.test/api/verify, public: [/api]", api=API)
+    assert "give the login service the route a.test/api" in said(await remove(world, "shop_api"))
+    assert "no longer has login" in said(await world.deploy(web=web(OFFICE)))
+
+
+@simulated
+async def test_a_login_does_not_fall_to_a_shorter_path(world: World) -> None:
+    """Not even a deploy binds it there, unless that changes the login."""
+    await world.deploy(web=web(LOGIN), site=web("auth.test"), sso=web("auth.test/verify"))
+    await remove(world, "shop_sso")
+    assert "has no route of its own" in said(await world.deploy(web=web(LOGIN), site=web("auth.test")))
+    (service,) = holders(world.cluster.store, "a.test")
+    assert assigned_guards(service)["a.test"].login_route_path == "/verify"
+    assert not said(await world.deploy(web=web(LOGIN.replace("verify", "verify/2")), site=web("auth.test")))
+
+
+@simulated
 async def test_a_login_follows_its_stack_into_a_team(world: World) -> None:
     """It then no longer decides for the administrators."""
     await world.deploy("shop-auth", web=web("auth.test"))

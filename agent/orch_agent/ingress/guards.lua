@@ -17,10 +17,9 @@ local TO_CLIENT = {
   "content-security-policy", "x-frame-options",
 }
 
-local function find_route(host, path)
-  local key = hosts:lookup(host) and host or host:gsub("^[^.]+", "*")
-  return routes:lookup(key .. path .. "/")
-end
+local function wildcard_of(host) return (host:gsub("^[^.]+", "*")) end
+local function routed_name(host) return hosts:lookup(host) and host or wildcard_of(host) end
+local function find_route(host, path) return routes:lookup(routed_name(host) .. path .. "/") end
 
 local function present_route(txn)
   return find_route(txn:get_var("txn.host"), txn:get_var("txn.path") or "")
@@ -30,10 +29,22 @@ local function owner_of(route) return route:match(FIELD.owner) end
 local function guard_of(route) return route:match(FIELD.guard) end
 local function is_localhost(host) return ("." .. host):find("%.localhost$") end
 
--- Returns the host, the path with its query, and the owner of a guard's login service.
+-- Returns the host, the path with its query, the owner and the route's path of a guard's login service.
 local function login_of(parts)
-  local host, path, owner = parts:match("([^:/]*)([^:]*):([^:]*)$")
-  return host, path == "" and "/" or path, owner
+  local host, path, owner, route_path = parts:match("^[^:]*:[^:]*:([^:/]*)([^:]*):([^:]*):([^:]*)")
+  return host, path == "" and "/" or path, owner, route_path
+end
+
+-- Returns whether a route would only stand in for the login service. Many programs answer any path with 200.
+local function is_stand_in(host, route_path, route)
+  -- Without a final slash, only a shorter path matches.
+  if route == routes:lookup(routed_name(host) .. route_path) then return true end
+  if route ~= find_route(host, "") then return false end
+  local wildcard = routes:lookup(wildcard_of(host) .. "/")
+  if wildcard and wildcard:match(FIELD.service_id) == route:match(FIELD.service_id) then return true end
+  if not guard_of(route) then return false end
+  local parts = guards:lookup(guard_of(route) .. "/parts")
+  return not parts or login_of(parts) ~= ""
 end
 
 -- A question passes no guard, so it cannot cause another. Therefore it must not reach what another owner has closed.
@@ -50,11 +61,11 @@ core.register_action("route_question", {"http-req"}, function(txn)
   local guard = asking_route and guard_of(asking_route)
   local parts = guard and guards:lookup(guard .. "/parts")
   if not parts then return end
-  local host, path, owner = login_of(parts)
+  local host, path, owner, route_path = login_of(parts)
   if host ~= txn.sf:req_fhdr("host") or path ~= txn.sf:pathq() then return end
   path = txn.sf:path() -- without the query
   local route = find_route(host, path)
-  if not route or owner_of(route) ~= owner then return end
+  if not route or owner_of(route) ~= owner or is_stand_in(host, route_path, route) then return end
   if route:match(FIELD.redirect) or not may_ask(asking_host, asking_route, host, path, route) then return end
   txn:set_var("txn.route", route)
   txn:set_var("txn.host", host)

@@ -55,7 +55,7 @@ def entries(name: str, guard: AssignedGuard) -> dict[str, str]:
     keys += [f"password/{digest.hex().upper()}" for digest in guard.password_digests]
     keys += [f"public{path}/" for path in guard.public]
     login_owner = owner_digest(guard.login_owner) if guard.login_owner else "nobody"
-    parts = ("allow" if guard.allow else "", guard.password_salt, guard.login, login_owner)
+    parts = ("allow" if guard.allow else "", guard.password_salt, guard.login, login_owner, guard.login_route_path)
     return {f"{name}/{key}": "on" for key in keys} | {main_key(name): ":".join(parts)}
 
 
@@ -68,8 +68,8 @@ def _is_valid(guard: AssignedGuard) -> bool:
         bool(guard.allow or guard.password_salt or guard.login)
         and _SALT.fullmatch(guard.password_salt) is not None
         and all(len(digest) == _DIGEST_BYTES for digest in guard.password_digests)
-        and all(map(is_valid_path, guard.public))
-        and all(len(each) <= MAX_PATH_LENGTH for each in (guard.login, *guard.public))
+        and all(map(is_valid_path, (guard.login_route_path, *guard.public)))
+        and all(len(each) <= MAX_PATH_LENGTH for each in (guard.login, guard.login_route_path, *guard.public))
         and "" not in guard.public
     )
 

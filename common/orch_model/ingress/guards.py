@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
 from copy import deepcopy
 from typing import Final
 
 from orch_model.ingress.entrances import served_routes
-from orch_model.ingress.syntax import serves, wildcard_of
+from orch_model.ingress.syntax import wildcard_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.dispatcher_pb2 import AssignedGuard
 from orch_proto.objects_pb2 import Service
@@ -47,22 +46,6 @@ def login_host(guard: Guard) -> str:
     return guard.login.partition("/")[0]
 
 
-def login_service(guard: Guard, services: Iterable[Service]) -> Service | None:
-    """Returns the service whose tasks a guard's login leads to, whoever owns it."""
-    host = login_host(guard)
-    path = guard.login.removeprefix(host).partition("?")[0]
-    matches = [
-        (route, service)
-        for service in services
-        for route in served_routes(service)
-        if serves(route.host, host) and f"{path}/".startswith(f"{route.path}/")
-    ]
-    if not matches:
-        return None
-    route, service = max(matches, key=lambda match: (match[0].host == host, len(match[0].path)))
-    return None if route.redirect else service
-
-
 def with_covered_hosts(service: Service, routes: list[Route]) -> list[Route]:
     """Returns some routes of a service, followed by a copy of each wildcard route for each host that it covers."""
     copies = []
@@ -99,4 +82,5 @@ def assigned_guards(service: Service) -> dict[str, AssignedGuard]:
             assigned[host].password_salt = hashlib.sha256(guard.passwords_id.encode()).hexdigest()[:_SALT_LENGTH]
         if may_decide_for(stored.login_owner, service):  # one of them may have changed its team
             assigned[host].login_owner = stored.login_owner
+            assigned[host].login_route_path = stored.login_route_path
     return assigned

@@ -125,7 +125,8 @@ def routes_digest(
     for of_service in guards or ():
         # The salt stands for the passwords. With their digests, a caller could test guesses.
         lines += (
-            " ".join([host, guard.password_salt, guard.login, guard.login_owner, *guard.allow, *guard.public])
+            f"{host} {guard.password_salt} {guard.login} {guard.login_owner} {guard.login_route_path} "
+            + " ".join([*guard.allow, *guard.public])
             for host, guard in of_service.items()
         )
     return hashlib.sha256("\n".join(sorted(lines)).encode()).hexdigest()

@@ -8,20 +8,20 @@ from orch_model.ingress.guards import (
     REBIND_ADVICE,
     assigned_routes,
     login_host,
-    login_service,
     may_decide_for,
     owner_key,
     owner_name,
     owner_team,
 )
-from orch_model.ingress.syntax import wildcard_of
+from orch_model.ingress.logins import login_target, why_not_asked
+from orch_model.ingress.syntax import route_name, wildcard_of
 from orch_model.services.modes import is_stopped, start_command
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.problem import ClusterProblem
 from orch_model.status.route_problems import problem_of_service
 from orch_model.status.service_wording import Finding
 from orch_model.status.snapshot import Snapshot
-from orch_proto.objects_pb2 import HostGuard, Service
+from orch_proto.objects_pb2 import Service
 
 
 def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
@@ -33,29 +33,40 @@ def guard_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         for host in {route.host for route in assigned_routes(service)}:
             by_host.setdefault(host, []).append(service)
     for host, services in by_host.items():
+        # The problem belongs to the service that declares the guard, if there is one.
+        services.sort(key=lambda each: host not in map(route_name, each.spec.endpoint.routes))
         guarded = next((each for each in services if host in each.guards and not is_stopped(each)), None)
         if guarded is None or not (name := login_host(guarded.guards[host].guard)):
             continue
         candidates = [*by_host.get(name, ()), *by_host.get(wildcard_of(name), ())]
-        if trouble := _login_trouble(snapshot, guarded, guarded.guards[host], candidates):
+        if trouble := _login_trouble(snapshot, guarded, host, candidates):
             yield problem_of_service(snapshot, guarded, Finding(f"login/{host}", f"admits nobody to {host}", *trouble))
 
 
 def _login_trouble(
-    snapshot: Snapshot, guarded: Service, stored: HostGuard, candidates: Sequence[Service]
+    snapshot: Snapshot, guarded: Service, host: str, candidates: Sequence[Service]
 ) -> tuple[str, str] | None:
     """Returns the cause and the advice."""
+    stored = guarded.guards[host]
     subject = f"its login {stored.guard.login}"
-    found = login_service(stored.guard, candidates)
-    if not may_decide_for(owner_key(found) if found else stored.login_owner, guarded):
+    target = login_target(stored.guard, candidates)
+    if not may_decide_for(owner_key(target.service) if target else stored.login_owner, guarded):
         return f"{subject} belongs to another team", "Use a login service of the same team, or of the administrators."
-    if found is None:
+    if target is None:
         is_hidden = snapshot.info.team not in ("", owner_team(stored.login_owner))
         advice = f"Deploy the login service with that route. If it is in a new stack, then {REBIND_ADVICE}."
         return None if is_hidden else (f"{subject} leads to no service", advice)
+    found = target.service
     if owner_key(found) != stored.login_owner:
         cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the guard was set"
         return cause, f"If that may decide who enters, {REBIND_ADVICE}."
+    if refusal := why_not_asked(host, guarded, target):
+        cause, advice = refusal
+        return cause, f"{advice[0].upper()}{advice[1:]}."
+    return _task_trouble(snapshot, found)
+
+
+def _task_trouble(snapshot: Snapshot, found: Service) -> tuple[str, str] | None:
     name = found.spec.annotations.name
     if is_stopped(found):
         return f"its login service {name} is stopped", f"Start it: `{start_command(found)}`."

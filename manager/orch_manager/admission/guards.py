@@ -17,6 +17,7 @@ from orch_manager.store.guards import (
     held_hosts,
     holders,
     present_guard,
+    routed_login,
     routed_login_owner,
     with_settled_guards,
 )
@@ -25,7 +26,8 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.compatibility import knows_guards, with_versions
 from orch_model.ingress.entrances import held_routes
-from orch_model.ingress.guards import REBIND_ADVICE, login_host, may_decide_for, owner_name, owner_team
+from orch_model.ingress.guards import REBIND_ADVICE, login_host, may_decide_for, owner_key, owner_name, owner_team
+from orch_model.ingress.logins import hides_sign_in, why_not_asked
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.syntax import wildcard_of
 from orch_model.services.releases import is_leaving
@@ -81,6 +83,7 @@ def admit_guards(
     hosts = sorted({host for service in touched for host in held_hosts(service)})
     if declarers:
         _check_wildcards(reader, after, hosts, what)
+    warnings += _unusable_logins(after, hosts)
     changed = [host for host in hosts if guard_of(after, host) not in (None, guard_of(reader, host))]
     return AdmittedGuards(declared, [*warnings, *_gap_warnings(after, hosts), *_node_warnings(reader, changed)])
 
@@ -107,11 +110,14 @@ def _declarations(
                 if present.HasField("guard"):
                     declared[host] = None
                 if guard_of(before, host):
-                    warnings.append(f"{host} is now open to everyone: its route no longer has {_parts(present.guard)}")
+                    lost = _lost_parts(present.guard, route.guard)
+                    warnings.append(f"{host} is now open to everyone: its route no longer has {lost}")
             elif is_deploy or route.guard != present.guard:
                 guard = declared[host] = _admit(after, service, route, present, what)
                 if not is_deploy and route.guard.login == present.guard.login:
                     guard.login_owner = present.login_owner
+                if guard_of(before, host) and (lost := _lost_parts(present.guard, route.guard)):
+                    warnings.append(f"{host} may admit more clients now: its route no longer has {lost}")
                 warnings += _login_warnings(after, host, guard, present)
     return declared, warnings
 
@@ -174,9 +180,8 @@ def _guards_of_returning_paths(
                 yield host, bound
 
 
-def _parts(guard: Guard) -> str:
-    parts = {"allow": guard.allow, "passwords": guard.passwords, "login": guard.login}
-    return " and ".join(name for name, value in parts.items() if value)
+def _lost_parts(old: Guard, new: Guard) -> str:
+    return " and ".join(key for key in ("allow", "passwords", "login") if getattr(old, key) and not getattr(new, key))
 
 
 def _admit(after: StoreReader, service: Service, route: Route, present: HostGuard, what: str) -> HostGuard:
@@ -193,7 +198,7 @@ def _admit(after: StoreReader, service: Service, route: Route, present: HostGuar
         except ValueError as error:
             raise InvalidArgument(what, f"{subject}: {error}") from None
     if login_host(guard) == login_host(present.guard):
-        return bound_guard(after, service, guard, present.login_owner)
+        return bound_guard(after, service, guard, present)
     routed = routed_login_owner(after, guard)
     if routed and not may_decide_for(routed, service):
         why = f"the login {guard.login} belongs to another team, which would see the cookies of {route.host}"
@@ -212,6 +217,20 @@ def _login_warnings(after: StoreReader, host: str, new: HostGuard, present: Host
         )
     elif login_host(new.guard) == login_host(present.guard) and new.login_owner != present.login_owner:
         yield f"{_shown(new.login_owner)} now decides who enters {host}, instead of {_shown(present.login_owner)}"
+
+
+def _unusable_logins(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
+    """Warns of the logins that have the right owner, and still let nobody in."""
+    for host in hosts:
+        stored = guard_of(after, host) or HostGuard()
+        target = routed_login(after, stored.guard) if stored.guard.login else None
+        if target is None or owner_key(target.service) != stored.login_owner:
+            continue
+        guarded = next(each for each in holders(after, host) if host in each.guards)
+        if trouble := why_not_asked(host, guarded, target):
+            yield f"{host} admits nobody, because {': '.join(trouble)}"
+        elif hides_sign_in(host, stored.guard, target.route):
+            yield f"{host} also guards its login service: if users sign in there, add {target.route.path} to `public`"
 
 
 def _shown(owner: str) -> str:

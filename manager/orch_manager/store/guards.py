@@ -20,7 +20,8 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.entrances import held_routes, served_routes
-from orch_model.ingress.guards import login_host, login_service, may_decide_for, owner_key
+from orch_model.ingress.guards import login_host, may_decide_for, owner_key
+from orch_model.ingress.logins import LoginTarget, login_target
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
 from orch_model.services.releases import is_leaving
 from orch_proto.objects_pb2 import HostGuard, Service
@@ -78,19 +79,32 @@ def declaring_routes(service: Service) -> dict[str, Route]:
     )
 
 
+def routed_login(reader: StoreReader, guard: Guard) -> LoginTarget | None:
+    """Returns where a guard's login leads."""
+    host = login_host(guard)
+    return login_target(guard, [*holders(reader, host), *holders(reader, wildcard_of(host))])
+
+
 def routed_login_owner(reader: StoreReader, guard: Guard) -> str:
     """Returns the `owner_key` of the service that a guard's login leads to, or an empty string."""
-    host = login_host(guard)
-    service = login_service(guard, [*holders(reader, host), *holders(reader, wildcard_of(host))])
-    return owner_key(service) if service else ""
+    target = routed_login(reader, guard)
+    return owner_key(target.service) if target else ""
 
 
-def bound_guard(reader: StoreReader, service: Service, guard: Guard, earlier_owner: str = "") -> HostGuard:
-    """Returns a service's guard with the owner who may answer its login."""
+def bound_guard(reader: StoreReader, service: Service, guard: Guard, earlier: HostGuard | None = None) -> HostGuard:
+    """Returns a service's guard with the owner and the route that may answer its login."""
     if not guard.login:
         return HostGuard(guard=guard)
-    owners = filter(None, (routed_login_owner(reader, guard), earlier_owner, owner_key(service)))
-    return HostGuard(guard=guard, login_owner=next(owner for owner in owners if may_decide_for(owner, service)))
+    bound = HostGuard(guard=guard, login_owner=owner_key(service))
+    if earlier is not None and may_decide_for(earlier.login_owner, service):
+        bound.login_owner = earlier.login_owner
+    if earlier is not None and earlier.guard.login == guard.login:
+        bound.login_route_path = earlier.login_route_path
+    target = routed_login(reader, guard)
+    if target and may_decide_for(owner_key(target.service), service):
+        bound.login_owner = owner_key(target.service)
+        bound.login_route_path = max(bound.login_route_path, target.route.path, key=len)
+    return bound
 
 
 def settle_guards(transaction: Transaction) -> None:
@@ -162,7 +176,8 @@ def _inherited(
         return kept
     # The login service has joined a team or a stack, and is still the same service.
     owner = new_owners[kept.login_owner]
-    return HostGuard(guard=kept.guard, login_owner=owner) if may_decide_for(owner, services[0]) else kept
+    followed = HostGuard(guard=kept.guard, login_owner=owner, login_route_path=kept.login_route_path)
+    return followed if may_decide_for(owner, services[0]) else kept
 
 
 def _with_guards(service: Service, guards: Guards, covered: set[str]) -> Service:

@@ -181,3 +181,23 @@ async def test_clients_that_leave(rig: Rig) -> None:
     samples = await rig.ingress.samples()
     assert {each.increase["stot"] for each in samples if each.route.service_id == "web"} == {25}
     assert await rig.worker() == worker
+
+
+@pytest.mark.promise
+@with_rig()
+async def test_no_other_route_answers_for_a_missing_login(rig: Rig) -> None:
+    """The guarded program, a wildcard or a shorter path would admit everybody, because it answers any path with 200."""
+    await rig.assign("site", route("*.x.test"), route("site.test"), tasks=["site"], route_owner="shop")
+    for host, path in (("shop.test", ""), ("auth.x.test", ""), ("site.test", "/sso")):
+        guard = AssignedGuard(login=f"{host}/sso/verify", login_owner="shop", login_route_path=path)
+        await close_shop(rig, guard)
+        assert (await rig.ask("shop.test/")).status == 503, host
+        await rig.assign("auth", route(f"{host}/sso"), tasks=["auth"], guards={"shop.test": guard}, route_owner="shop")
+        assert (await rig.ask("shop.test/")).status == 200, host
+        await rig.assign("auth")
+    # A program can decide about its own clients.
+    guards = {"shop.test": AssignedGuard(login="shop.test/sso", login_owner="shop", login_route_path="/sso")}
+    await rig.assign(
+        "web", route("shop.test"), route("shop.test/sso"), tasks=["web"], guards=guards, route_owner="shop"
+    )
+    assert (await rig.ask("shop.test/")).status == 200

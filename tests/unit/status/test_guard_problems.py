@@ -31,6 +31,8 @@ def guarded(login: str, owner: str = "") -> Snapshot:
         (Service(team="evil"), "belongs to another team"),
         (Service(spec={"annotations": {"name": "other"}}), "now leads to service other"),
         (Service(stopped_since_unix_ms=1), "auth is stopped"),
+        (Service(guards={"auth.test": {"guard": {"allow": ["::/0"]}}}), "is behind the guard of another stack"),
+        (Service(spec={"endpoint": {"routes": [{"host": "*.test"}]}}), "has no route of its own"),
         (Service(), "auth has no running task"),
     ],
 )
