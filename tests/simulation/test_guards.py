@@ -141,6 +141,7 @@ async def test_a_pruned_service_follows_its_successor(world: World) -> None:
     await asyncio.sleep(10)
     await world.update(world.spec())
     assert len(holders(world.cluster.store, "a.test")) == 2
+    assert world.spec().endpoint.routes[0].guard == in_force(world).guard, "an update may bring it back"
     assert passwords(world) == "ann:one"
 
 
@@ -391,3 +392,17 @@ async def test_a_path_returns_with_the_last_guard_of_its_host(world: World) -> N
     assert not holders(world.cluster.store, "a.test")
     assert "a.test keeps its guard" in said(await world.roll_back("shop_api"))
     assert passwords(world) == "ann:one"
+
+
+@simulated
+async def test_a_guard_that_had_ended_returns_with_the_newest_passwords(world: World) -> None:
+    """The host was opened or removed in between, and the secret was pruned."""
+    for key in ("ann:one", "ann:two"):
+        await world.deploy(key=key, web=web(CLOSED))
+        await world.settle()
+    for route in ("a.test", "b.test"):
+        await world.deploy(web=web(route, image="web:2"))
+        await world.settle()
+        await world.roll_back_stack(to=1)
+        await world.settle()
+        assert passwords(world) == "ann:two"

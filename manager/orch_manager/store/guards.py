@@ -187,7 +187,7 @@ def _with_guards(service: Service, guards: Guards, covered: set[str]) -> Service
     untouched = set(service.covered_hosts) - guards.keys()
     edited.covered_hosts[:] = sorted(host for host in covered | untouched if wildcard_of(host) in routed)
     hosts = held_hosts(edited)
-    routes = declaring_routes(edited)
+    routes = {route.host: route for route in edited.spec.endpoint.routes if not route.path}
     for host in set(service.guards) - hosts:
         del edited.guards[host]
     for host in hosts & guards.keys():
@@ -196,6 +196,6 @@ def _with_guards(service: Service, guards: Guards, covered: set[str]) -> Service
             edited.guards.pop(host, None)
             continue
         edited.guards[host].CopyFrom(in_force)
-        if host in routes:  # otherwise, the next edit of a restored spec would declare its old guard
+        if host in routes:  # otherwise, the next edit of a restored or pruned spec would declare its old guard
             routes[host].guard.CopyFrom(in_force.guard)
     return edited

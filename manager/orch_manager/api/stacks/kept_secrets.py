@@ -9,7 +9,7 @@ from orch_manager.releases.kept_guards import keep_guards
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.secret_variables import secret_references
-from orch_proto.objects_pb2 import Secret, Service, StackVersion
+from orch_proto.objects_pb2 import Secret, Service, Stack, StackVersion
 from orch_proto.types_pb2 import SecretReference, SecretVariable
 
 _Use = SecretReference | SecretVariable
@@ -28,6 +28,7 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
         if route.certificate_id and not service.pending_delete
     }
     specs = version.spec.services
+    _renew_passwords(reader, stack_id, version)
     if keep_secrets:
         for named in route_secrets(route for spec in specs for route in spec.endpoint.routes):
             named.refer_to(named.name, _named(reader, named.name).id)
@@ -50,6 +51,18 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackVersion, *, kee
             amend(reader, version, secret, is_removed=False)
     list_externals(version.spec)
     return version
+
+
+def _renew_passwords(reader: StoreReader, stack_id: str, version: StackVersion) -> None:
+    """Gives a version's guards the newest content of their secrets. That matters for a guard that has ended since."""
+    stack = reader.get(Stack, stack_id) or Stack()
+    for route in (route for spec in version.spec.services for route in spec.endpoint.routes):
+        name = route.guard.passwords
+        if name not in version.secret_ids:
+            continue
+        ids = (each.secret_ids.get(name, "") for each in (stack.current, *stack.history))
+        if newest := next((secret_id for secret_id in ids if reader.get(Secret, secret_id)), ""):
+            route.guard.passwords_id = version.secret_ids[name] = newest
 
 
 def older_secret_warnings(reader: StoreReader, stack_id: str, version: StackVersion) -> list[str]:
