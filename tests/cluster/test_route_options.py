@@ -97,7 +97,7 @@ def test_each_option_works_in_a_file_a_flag_and_a_label(lab: Lab) -> None:
         for way in WAYS:
             check_options(lab.sites(f"{way}.example.com"))
         listed = playground.orch("route", "ls").stdout
-        assert listed.count("port 8080 (allow, passwords, login, public, sticky, h2c, hsts)") == len(WAYS)
+        assert listed.count("port 8080 (allow, passwords, login, public paths, sticky, h2c, hsts)") == len(WAYS)
         assert STRANGERS in playground.orch("service", "inspect", "--pretty", "label_web").stdout
 
         declare(playground, STRANGERS)

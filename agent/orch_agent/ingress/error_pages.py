@@ -40,3 +40,5 @@ DOWN: Final = f'{_HTML} hdr Retry-After 5 file "$DIRECTORY/down.html"'
 MAINTENANCE: Final = f'{_HTML} hdr Retry-After 60 file "$DIRECTORY/maintenance.html"'
 #: What precedes the text of a short response that no cache may store.
 TEXT: Final = "content-type text/plain hdr Cache-Control no-store string"
+#: The same, for a text with expressions.
+TEMPLATE: Final = TEXT.replace("string", "lf-string")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.ingress import route_entry
-from orch_agent.ingress.error_pages import DOWN, TEXT
+from orch_agent.ingress.error_pages import DOWN, TEMPLATE, TEXT
 from orch_agent.ingress.launcher import SUCCESSOR_SOCKET
 from orch_agent.ingress.maps import (
     GUARDS_MAP,
@@ -63,7 +63,7 @@ if {{ var(txn.path) -m reg {_PLAIN_PATH} }}
   http-request allow if {{ var(req.is_public) -m found }}
 
   http-request set-var-fmt(req.address) %[var(txn.client),hex,length]/%[var(txn.client),hex] if needs_address
-  http-request return status 403 {TEXT} "this site is closed to your address\n" \
+  http-request return status 403 {TEMPLATE} "this site is closed to your address, %[var(txn.client)]\n" \
 if needs_address !{{ var(txn.guard),concat(/allow/,req.address),{_LOOKUP} -m found }}
   http-request return status 401 hdr WWW-Authenticate 'Basic realm="restricted", charset="UTF-8"' \
 {TEXT} "this site needs a name and a password\n" if needs_password !{{ var(txn.has_password) -m found }}

@@ -32,7 +32,7 @@ def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[Se
         if command == "update" and flag.type.collection and not flag.commands:
             name = flag.long_name
             removal = flag.type._replace(metavar=flag.type.removal_metavar)
-            yield flag._replace(names=f"{name}-rm", type=removal, help=f"remove {flag.help}")
+            yield flag._replace(names=f"{name}-rm", type=removal, help=f"remove {flag.help.partition(';')[0]}")
             yield flag._replace(names=f"{name}-add", help=f"add or replace {flag.help}")
         elif not flag.commands or command in flag.commands:
             yield flag

@@ -15,6 +15,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_model.x_orch_syntax import Syntax
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+from orch_proto.types_pb2 import Route
 
 _ROUTES: Final = FlagType(SETTINGS["routes"].syntax.metavar, collection=list, removal_metavar="HOST[/PATH]")
 _ROUTE_KEYS: Final = ", ".join(f"{name}={option.syntax.metavar}" for name, option in ROUTE_OPTIONS.items())
@@ -27,7 +28,12 @@ def _flag_of(setting: Setting) -> ServiceFlag:
 
 #: The path of each is its key in a stack file, without ``x-orch``.
 EXTENSION_FLAGS: Final = (
-    ServiceFlag("--route", "routes", _ROUTES, f"a host to serve over HTTPS; its keys are {_ROUTE_KEYS}"),
+    ServiceFlag(
+        "--route",
+        "routes",
+        _ROUTES,
+        f"a host to serve over HTTPS; its keys are {_ROUTE_KEYS}; repeat allow or public for a list",
+    ),
     *(_flag_of(setting) for setting in SETTINGS.values() if isinstance(setting.syntax, Syntax)),
     ServiceFlag("--health-http", "healthcheck", FlagType("[PORT]/PATH", "http={}".format), "HTTP health check, or off"),
     ServiceFlag("--health-tcp", "healthcheck", FlagType("PORT", "tcp={}".format), "TCP health check, or off"),
@@ -84,6 +90,14 @@ def _edit_routes(spec: ServiceSpec, text: str, *, is_removal: bool) -> Iterator[
                 raise ValueError(
                     f"it would open {route.host}: add {guard} to keep its guard, or --route-rm {route.host} to drop it"
                 )
+            if lost := ",".join(_lost_words(routes[found[0]], route)):
+                yield f"--route-add replaces all of {route_name(route)}, which had {lost}: repeat what it still needs"
             routes[found[0]].CopyFrom(route)
         else:
             routes.append(route)
+
+
+def _lost_words(old: Route, new: Route) -> list[str]:
+    """Returns the options that only `old` has. The managers warn of those that close a host."""
+    lost = (row for row in ROUTE_OPTIONS.values() if not row.closes_host and not row.texts(new))
+    return [f"{row.name}={text}" for row in lost for text in row.texts(old)]

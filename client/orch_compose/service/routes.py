@@ -73,7 +73,10 @@ def _secret_name(view: MappingView, option: str, project: Project) -> str | None
     key = view.text(option)
     if key in project.secrets:
         return project.secrets[key].name
-    if key is not None:
+    if key is not None and (":" in key or "/" in key):  # it may be a password, so the message does not repeat it
+        hint = f"write `{option}: NAME`, and `NAME: {{file: PATH}}` in the top-level `secrets:`"
+        view.error(option, f"expected the name of {ROUTE_OPTIONS[option].help}", "", hint)
+    elif key is not None:
         hint = did_you_mean(key, project.secrets) or f"add {ROUTE_OPTIONS[option].help}"
         view.error(option, f"{key!r} is not defined", "it is not in the top-level `secrets:`", hint)
     return None

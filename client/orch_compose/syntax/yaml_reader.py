@@ -166,6 +166,8 @@ def _syntax_hint(text: str, line: int) -> str:
     lines = text.splitlines()
     if 0 < line <= len(lines) and re.match(r"\s*\t", lines[line - 1]):
         return "indent with spaces; YAML does not allow tabs"
+    if 0 < line <= len(lines) and re.search(r"[\s\[,]\*\.", lines[line - 1]):
+        return 'put quotes around a value that starts with *, as in "*.example.com"'
     return "check the indentation and quotes on this line and the previous one"
 
 

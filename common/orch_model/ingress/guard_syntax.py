@@ -19,6 +19,8 @@ _QUERY: Final = re.compile(r"([-._~A-Za-z0-9=&]|%[0-9A-Fa-f]{2})*")
 
 def parse_range(text: str) -> str:
     """Returns an address or range in CIDR notation. Raises ValueError if it is not valid."""
+    if "," in text:
+        raise ValueError("write several addresses as a list, such as [203.0.113.7, 10.0.0.0/8]")
     if not _RANGE.fullmatch(text.strip()):
         raise ValueError(_NOT_A_RANGE)
     try:
@@ -36,6 +38,8 @@ def parse_range(text: str) -> str:
 
 def parse_public_path(text: str) -> str:
     """Returns a path that needs no guard. Raises ValueError if it is not valid."""
+    if text.lower() in ("true", "false"):
+        raise ValueError("it lists the paths that need no guard, such as /hooks")
     path = parse_path(text)
     if not path:
         raise ValueError("it would open the whole host: write a path such as /hooks, or remove the guard")
@@ -50,7 +54,7 @@ def parse_login(text: str) -> str:
     """
     address, _, query = re.sub(r"(?i)^https?://", "", text.strip()).partition("?")
     name, _, path = address.partition("/")
-    if ":" in name or is_wildcard(parse_host(name)):
+    if not name or ":" in name or is_wildcard(parse_host(name)):
         raise ValueError("expected one host that orch routes, without a port, such as auth.example.com/verify")
     if not is_valid_path(f"/{path}".removesuffix("/")):
         raise ValueError("a path such as /verify has letters, digits and -._~ between slashes")

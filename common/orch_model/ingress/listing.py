@@ -65,9 +65,10 @@ class ServiceRoute:
     @property
     def summary(self) -> str:
         """The target and the keys of the options, such as ``port 8080 (passwords, sticky)``."""
-        words = [
-            values[0] if key == "protocol" else key for key, values in self.options.items() if key != "certificate"
-        ]
+        options = self.options
+        # By itself, "public" would seem to describe the host.
+        labels = {"protocol": "".join(options.get("protocol", ())), "public": "public paths"}
+        words = [labels.get(key, key) for key in options if key != "certificate"]
         return f"{self.target} ({', '.join(words)})" if words else self.target
 
     @property

@@ -60,7 +60,8 @@ async def test_addresses(rig: Rig) -> None:
     """Ranges match exactly, in their own family. Only a trusted proxy may name the client, and all parts must pass."""
     ranges = ["127.0.8.0/25", "fd00:8::/33", "10.1.2.3/32", "10.1.2.0/31", "11.0.0.0/8", "11.1.0.0/16"]
     await close_shop(rig, AssignedGuard(allow=ranges))
-    assert (await rig.ask("shop.test/", {"X-Forwarded-For": "127.0.8.1"})).status == 403
+    response = await rig.ask("shop.test/", {"X-Forwarded-For": "127.0.8.1"})
+    assert (response.status, response.body) == (403, b"this site is closed to your address, 127.0.0.1\n")
     assert rig.assigned.ingress is not None
     rig.assigned.ingress.trusted_proxies.append("127.0.0.1")
     await rig.ingress.apply([])

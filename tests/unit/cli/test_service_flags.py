@@ -179,6 +179,13 @@ def test_replacing_a_route_does_not_drop_its_guard_by_accident() -> None:
     assert not opened.HasField("guard")
 
 
+def test_replacing_a_route_names_the_options_that_it_loses() -> None:
+    """Whoever adds one key may expect the others to stay."""
+    stored = built("--route a.test,port=50051,sticky=true web")
+    _, (warning,) = build_spec(parse("service", "update", ["web", "--route-add", "a.test,protocol=h2c"], "")[1], stored)
+    assert "had port=50051,sticky=true" in warning
+
+
 def test_an_unchanged_label_does_not_replace_a_newer_guard() -> None:
     """A rollback restores the label but keeps the guard, and a new port makes orch read the label again."""
     stored = built("--label orch.routes=a.test web")
