@@ -28,6 +28,13 @@ def proxy_protocol_sources(config: IngressConfig) -> list[str]:
     return list(dict.fromkeys([*sources, *within(config.trusted_proxies, sources)]))
 
 
+def former_balancers(before: IngressConfig, after: IngressConfig) -> list[str]:
+    """Returns the ranges that a change leaves trusted, although they no longer send a PROXY header."""
+    sources = proxy_protocol_sources(before)
+    trusted = {*within(sources, after.trusted_proxies), *within(after.trusted_proxies, sources)}
+    return sorted(trusted.difference(within(trusted, proxy_protocol_sources(after))))
+
+
 def within(texts: Iterable[str], ranges: Iterable[str]) -> Iterator[str]:
     """Yields the addresses and ranges that one of `ranges` contains. Anything else in either list is ignored."""
     outer = [ip_network(text) for text in ranges if _is_address_range(text)]

@@ -8,7 +8,7 @@ import pytest
 
 from orch_manager.admission.proxies import admit_proxies
 from orch_manager.store.tables import State
-from orch_model.ingress.proxies import proxy_problems, proxy_protocol_sources
+from orch_model.ingress.proxies import former_balancers, proxy_problems, proxy_protocol_sources
 from orch_proto.objects_pb2 import Cluster, Network, Node
 from orch_proto.specs_pb2 import IngressConfig, TrustedNetwork
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -54,3 +54,11 @@ def test_old_ingress_nodes_refuse_the_change() -> None:
     with pytest.raises(FailedPrecondition, match="too old"):
         admit_proxies(state, IngressConfig(proxy_protocol=True), "cannot update")
     admit_proxies(state, IngressConfig(proxy_protocol=True, constraints=["node.id != old"]), "cannot update")
+
+
+def test_a_balancer_that_stays_trusted_without_a_header_is_found() -> None:
+    """Its clients could pass `allow` with a forged X-Forwarded-For."""
+    before = IngressConfig(trusted_proxies=["10.0.0.0/24"], proxy_protocol=True)
+    assert former_balancers(before, before) == former_balancers(before, IngressConfig()) == []
+    assert former_balancers(before, IngressConfig(trusted_proxies=["10.0.0.2", "10.1.0.2"])) == ["10.0.0.2"]
+    assert former_balancers(before, IngressConfig(trusted_proxies=["10.0.0.0/8"])) == ["10.0.0.0/24"]

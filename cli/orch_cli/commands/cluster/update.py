@@ -12,7 +12,7 @@ from orch_cli.errors import EXIT_OK, UsageError, path_errors, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.credential_files import read_text
 from orch_model.cluster_settings import EXTERNAL_ACCOUNT_ADVICE, external_account_problem
-from orch_model.ingress.proxies import NETWORK_PREFIX, within
+from orch_model.ingress.proxies import NETWORK_PREFIX, former_balancers, within
 from orch_model.labels import UPGRADE_REVIEWED_LABEL
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, TrustedNetwork
 from orch_support.units import parse_duration_ms
@@ -165,10 +165,14 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
     if not has_options:
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
 
+    before, after = IngressConfig(), IngressConfig()
+
     def edit(spec: ClusterSpec) -> None:
+        before.CopyFrom(spec.ingress)
         for field, value in ingress.items():
             spec.ingress.ClearField(field)  # type: ignore[arg-type]
             spec.ingress.MergeFrom(IngressConfig(**{field: value}))
+        after.CopyFrom(spec.ingress)
         if arguments.upgrade_reviewed:
             spec.annotations.labels[UPGRADE_REVIEWED_LABEL] = "true"
         if arguments.name is not None:
@@ -194,6 +198,11 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
                     f"the trusted proxies include the node at {trusted}, so its tasks can forge a client's address; "
                     "name only the addresses of the proxies"
                 )
+    if former := former_balancers(before, after):
+        warn(
+            f"{former[0]} is still trusted, but sends no PROXY header; if it passes TCP on, its clients can forge "
+            "their addresses, so remove it from --trusted-proxies"
+        )
     if ingress.get("trusted_networks"):
         print(_TUNNEL_NOTE)
     return EXIT_OK
