@@ -44,7 +44,7 @@ STAND_INS = {
     ),
     "registry": StandIn(["serve", "/etc/default.yml"], {"registry": "docker-registry"}, entrypoint=["registry"]),
     "traefik": StandIn([], {"traefik": f"{CACHE}/traefik-3/bin/traefik"}, entrypoint=["traefik"]),
-    "quay.io/oauth2-proxy/oauth2-proxy": StandIn(
+    "oauth2-proxy": StandIn(
         [], {"oauth2-proxy": f"{CACHE}/oauth2-proxy/bin/oauth2-proxy"}, entrypoint=["oauth2-proxy"]
     ),
     "prom/prometheus": StandIn([], {"prometheus": "prometheus"}, entrypoint=["prometheus"]),
