@@ -12,7 +12,7 @@ usual_parts=(unit simulation fuzz node gateway web journeys cluster releases rou
 all_parts=("${usual_parts[@]}" soak guest)
 
 on_two_cores=(--numprocesses 2 --dist worksteal)
-routes=(tests/cluster/test_route*.py)
+routes=(tests/cluster/test_{route,guard}*.py)
 volumes=(tests/cluster/test_volume*.py)
 load=(tests/cluster/test_{load,network_soak}.py)
 in_other_parts=("${routes[@]}" "${volumes[@]}" "${load[@]}" tests/cluster/test_{careful_releases,outages,soak}.py)

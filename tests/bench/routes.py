@@ -29,6 +29,8 @@ from ipaddress import ip_network
 from pathlib import Path
 from statistics import median
 
+from cluster.route_lab import placed_on
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.memory import pss_bytes
@@ -40,14 +42,12 @@ from cluster.web_clients import Site, posting
 from orch_agent.ingress.config import SUCCESSOR
 from orch_agent.ingress.launcher import RUNTIME_SOCKET, SUCCESSOR_SOCKET
 from orch_agent.ingress.runtime_api import RuntimeApi
-from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
 HOSTS = [f"d{number}.bench.test" for number in range(200)]
 REQUESTS = 20_000
 #: The proxies take this many turns in a round, so that a disturbance hits all of them.
 TURNS = 3
 ACCOUNT = "ann:a-long-password-for-a-benchmark"
-ON_FIRST_NODE = {"deploy": {"placement": {"constraints": ["node.hostname == node-1"]}}}
 BASELINE = """\
 global
   nbthread {threads}
@@ -188,9 +188,8 @@ def compare(targets: dict[str, Target], rounds: int) -> None:
 def cost(lab: Lab, rounds: int) -> None:
     playground = lab.playground
     wait_for(lambda: not lab.haproxies(1), "no HAProxy without routes")
-    lab.deploy("cost", web=service(*HOSTS) | ON_FIRST_NODE)
-    root, address = playground.folder / "local-ca.pem", str(playground.node.address)
-    root.write_bytes(playground.objects(OBJECT_KIND_CLUSTER)[0].cluster.local_ca_pem)
+    lab.deploy("cost", web=service(*HOSTS) | placed_on(1))
+    root, address = lab.local_root(), str(playground.node.address)
     wait_for(lambda: all(Site(host, address, root).serial() for host in HOSTS), "all certificates", 120)
     own = [process.pid for process in lab.haproxies(1)]
     threads = len(threads_of(own[-1]))
@@ -210,7 +209,7 @@ def guards(lab: Lab, rounds: int) -> None:
         "passwords": {"passwords": "users"},
         "login": {"login": "open.example.com/verify"},
     }
-    web = service(*({"host": f"{kind}.example.com", **guard} for kind, guard in kinds.items())) | ON_FIRST_NODE
+    web = service(*({"host": f"{kind}.example.com", **guard} for kind, guard in kinds.items())) | placed_on(1)
     secrets = {"users": {"file": playground.file(f"{ACCOUNT}\n")}}
     playground.deploy("guards", json.dumps({"services": {"web": web}, "secrets": secrets}), limit_s=150)
     for kind in kinds:

@@ -11,7 +11,7 @@ import pytest
 
 import leaks
 from cluster.playground_driver import Playground, unique_subnet
-from cluster.route_lab import Lab, route_lab
+from cluster.route_lab import Lab, local_lab, route_lab
 from cluster.shared_playgrounds import build_talker_image, build_test_image, running_playground
 
 
@@ -67,14 +67,17 @@ def talker(trio: Playground) -> str:
 
 
 @pytest.fixture(scope="module")
-def module_lab(trio: Playground) -> Iterator[Lab]:
-    """`trio` with a CA of its own for one module. Use `lab`."""
+def module_lab(trio: Playground, request: pytest.FixtureRequest) -> Iterator[Lab]:
+    """`trio` with a CA of its own for one module, unless that is marked `local_ca`. Use `lab`."""
+    if request.node.get_closest_marker("local_ca"):
+        yield local_lab(trio)
+        return
     with route_lab(trio) as created:
         yield created
 
 
 @pytest.fixture
 def lab(module_lab: Lab) -> Iterator[Lab]:
-    """Three nodes that order certificates from pebble. Teardown removes all stacks."""
+    """Three nodes that can serve routes. Teardown removes all stacks."""
     yield module_lab
     module_lab.remove_stacks()

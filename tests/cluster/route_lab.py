@@ -19,7 +19,7 @@ from cluster.pebble import Pebble, running_pebble
 from cluster.playground_driver import Playground, Result, wait_for
 from cluster.web_clients import Site
 from orch_playground.processes import ProcessId, all_pids, identify
-from orch_proto.types_pb2 import TASK_STATE_RUNNING
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, TASK_STATE_RUNNING
 
 HEALTH_CHECK = {
     "test": ["CMD", "wget", "-qO-", "http://localhost:8080/health"],
@@ -42,20 +42,39 @@ def service(
     }
 
 
+def placed_on(node: int) -> dict[str, Any]:
+    """Returns the keys that give a service one task, on this node."""
+    return {"deploy": {"placement": {"constraints": [f"node.hostname==node-{node}"]}}}
+
+
 @dataclass(frozen=True)
 class Lab:
-    """A playground that has the image ``webapp:1`` and orders its certificates from pebble."""
+    """A playground that has the image ``webapp:1``."""
 
     playground: Playground
-    pebble: Pebble
+    #: None if the local CA signs all certificates.
+    acme: Pebble | None = None
+
+    @property
+    def pebble(self) -> Pebble:
+        assert self.acme is not None, "a module that is marked local_ca has no pebble"
+        return self.acme
+
+    def local_root(self) -> Path:
+        """Returns a file with the root of the local CA, which is created with the first route."""
+        path = self.playground.folder / "local-ca.pem"
+        objects = self.playground.objects
+        path.write_bytes(wait_for(lambda: objects(OBJECT_KIND_CLUSTER)[0].cluster.local_ca_pem, "the local CA"))
+        return path
 
     def deploy(self, stack: str, *options: str, networks: object = None, ok: bool = True, **services: object) -> Result:
         text = json.dumps({"services": services, "networks": networks or {}})
         return self.playground.deploy(stack, text, *options, ok=ok, limit_s=150)
 
     def sites(self, host: str) -> list[Site]:
-        """Returns a host at each node, once all of them serve it with a certificate from pebble."""
-        sites = [Site(host, str(node.address), self.pebble.root) for node in self.playground.nodes]
+        """Returns a host at each node, once all of them serve it with a valid certificate."""
+        root = self.acme.root if self.acme else self.local_root()
+        sites = [Site(host, str(node.address), root) for node in self.playground.nodes]
         wait_for(lambda: all(site.serial() for site in sites), f"a valid certificate for {host} on every node", 60)
         return sites
 
@@ -91,9 +110,8 @@ class Lab:
             self.playground.orch("stack", "rm", stack, node=leader)
 
 
-@contextmanager
-def route_lab(playground: Playground, lifetime_s: int = 7200, **ca_options: str) -> Iterator[Lab]:
-    """Equips a playground that has the image ``test:1``. Certificates last ``lifetime_s``."""
+def local_lab(playground: Playground) -> Lab:
+    """Equips a playground that has the image ``test:1``."""
     for program, package in (("haproxy", "haproxy"), ("cc", "gcc, libc6-dev"), ("curl", "curl")):
         if shutil.which(program) is None:
             pytest.skip(f"{program} is missing (Debian: {package})")
@@ -104,5 +122,12 @@ def route_lab(playground: Playground, lifetime_s: int = 7200, **ca_options: str)
         subprocess.run(["cc", "-O1", "-static", "-pthread", "-o", context / "webapp", source], check=True)
         (context / "Dockerfile").write_text('FROM test:1\nCOPY webapp /bin/webapp\nEXPOSE 8080\nCMD ["webapp"]\n')
         playground.orch("image", "build", "--tag", "webapp:1", str(context))
+    return Lab(playground)
+
+
+@contextmanager
+def route_lab(playground: Playground, lifetime_s: int = 7200, **ca_options: str) -> Iterator[Lab]:
+    """Yields a `local_lab` that orders its certificates from pebble. Certificates last ``lifetime_s``."""
+    local_lab(playground)
     with running_pebble(playground, lifetime_s, **ca_options) as pebble:
         yield Lab(playground, pebble)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import http.client
 import socket
-import ssl
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
+from any_certificate import ANY_CERTIFICATE
 from cluster.playground_driver import wait_for
 from cluster.web_clients import Site
 
@@ -21,12 +21,10 @@ class _Connection(http.client.HTTPConnection):
     def __init__(self, site: Site) -> None:
         super().__init__(site.host)
         self._address = site.address
-        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
 
     def connect(self) -> None:
         with socket.create_connection((self._address, 443), _TIMEOUT_S) as plain:
-            self.sock = self._tls.wrap_socket(plain, server_hostname=self.host)
+            self.sock = ANY_CERTIFICATE.wrap_socket(plain, server_hostname=self.host)
 
     def status(self, path: str) -> int:
         try:

@@ -103,8 +103,7 @@ def test_guards_outlast_dockers_commands_and_a_restore(tmp_path: Path, busybox: 
             for word in ("first", "second"):
                 docker("secret", "create", word, "-", stdin=f"ann:{word}")
             deploy(1, ",passwords=first")
-            root = Path(playground.file(playground.orch("route", "ca").stdout))
-            site = Site(host, str(playground.node.address), root)
+            site = Site(host, str(playground.node.address), lab.local_root())
             wait_for(lambda: admitted() == {"first"}, "the guard")
             with knocking([site]) as knocks:
                 for command in (("rollback",), ("update", "--rollback")):

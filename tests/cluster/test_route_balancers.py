@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from cluster.playground_driver import wait_for
-from cluster.route_lab import Lab, service
+from cluster.route_lab import Lab, placed_on, service
 from cluster.web_clients import Site, posting
 from orch_agent.ingress.front_rules import READY_PATH
 
@@ -48,8 +48,7 @@ def balanced(lab: Lab, host: str) -> Iterator[Site]:
     config = lab.playground.file(BALANCER + servers, "balancer.cfg")
     with trusting(lab, str(first.address), "--proxy-protocol") as output:
         assert "its tasks can forge" in output
-        web = service({"host": host, "hsts": "1d"})
-        web["deploy"]["placement"] = {"constraints": ["node.hostname == node-1"]}
+        web = service({"host": host, "hsts": "1d"}) | placed_on(1)
         lab.deploy("front", web=web)
         lab.sites(host)
         with subprocess.Popen(["nsenter", f"--net={first.namespace_path}", "haproxy", "-f", config]) as balancer:
@@ -81,25 +80,22 @@ def test_tcp_balancer_and_maintenance(lab: Lab) -> None:
 def test_tunnel(lab: Lab) -> None:
     """Only the tasks of the trusted network may name the client, and not those of a later one with its name."""
     orch = lab.playground.orch
-    client = {"image": "webapp:1", "extra_hosts": ["node:host-gateway"]}
-    client_on_node = client | {
-        "deploy": service()["deploy"] | {"placement": {"constraints": ["node.hostname==node-2"]}}
-    }
+    client = {"image": "webapp:1", "extra_hosts": ["node:host-gateway"]} | placed_on(2)
 
     def ask(name: str) -> str:
         head = r"Host: tunnel.test\r\nX-Forwarded-For: 192.0.2.66\r\nX-Forwarded-Proto: https\r\n"
         script = rf"printf 'GET / HTTP/1.0\r\n{head}\r\n'; cat >&3"
         return orch("exec", name, "sh", "-c", 'nc node 80 -e sh -c "$0" 3>&1', script).stdout.lower()
 
-    lab.deploy("site", web=service("tunnel.test"), other=client_on_node)
-    lab.deploy("tunnel", client=client_on_node)
+    lab.deploy("site", web=service("tunnel.test"), other=client)
+    lab.deploy("tunnel", client=client)
     with trusting(lab, "192.0.2.1,network:tunnel_default", "--proxy-protocol") as output:
         assert "host-gateway" in output
         wait_for(lambda: "x-real-ip: 192.0.2.66" in ask("tunnel_client"), "the tunnel to be trusted")
         assert " 308 " in ask("site_other")
         orch("stack", "rm", "tunnel")
-        lab.deploy("tunnel", client=client_on_node)
-        orch("cluster", "update", "--no-proxy-protocol")
+        lab.deploy("tunnel", client=client)
+        assert "192.0.2.1 is still trusted" in orch("cluster", "update", "--no-proxy-protocol").stderr
         assert " 308 " in ask("tunnel_client")
         assert "no longer trusts the network tunnel_default" in orch("status", ok=False).stdout
         orch("cluster", "update", "--trusted-proxies", "network:tunnel_default")

@@ -9,14 +9,10 @@ from typing import Any
 import pytest
 
 from cluster.playground_driver import wait_for
-from cluster.route_lab import Lab, service
+from cluster.route_lab import Lab, placed_on, service
 from cluster.web_clients import TIMEOUT_S, Connection, open_websocket
 
-pytestmark = pytest.mark.timeout(300)
-
-
-def on_node(number: int) -> dict[str, Any]:
-    return {"deploy": {"placement": {"constraints": [f"node.hostname==node-{number}"]}}}
+pytestmark = [pytest.mark.local_ca, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize(
@@ -25,8 +21,8 @@ def on_node(number: int) -> dict[str, Any]:
 )
 def test_a_slow_link_cuts_no_request(lab: Lab, delay: str, work_ms: int) -> None:
     """A long poll, an upload and a WebSocket go on, however long the link is slow. The only task takes new requests."""
-    lab.deploy("slow", web=service("slow.example.com") | on_node(3))
-    site = lab.sites("slow.example.com")[0]
+    lab.deploy("slow", web=service("delayed.example.com") | placed_on(3))
+    site = lab.sites("delayed.example.com")[0]
     log = lab.playground.node.log_file
     site.post(headers={"Sleep": "2000"})  # only a node that has answered a ping can become a suspect
     with ExitStack() as stack:
@@ -48,7 +44,7 @@ def test_a_slow_link_cuts_no_request(lab: Lab, delay: str, work_ms: int) -> None
 @pytest.mark.parametrize("cut_off", ["node-3", "node-2"], ids=["down", "leaderless"])
 def test_requests_over_a_dead_link_end(lab: Lab, cut_off: str) -> None:
     """They end whether or not they have data to send, also on a node that hears nothing from a leader."""
-    lab.deploy("dead", web=service("dead.example.com") | on_node(3))
+    lab.deploy("dead", web=service("dead.example.com") | placed_on(3))
     site = lab.sites("dead.example.com")[1]
     with ExitStack() as stack:
         stack.callback(lab.playground.recover)
@@ -74,9 +70,9 @@ def test_a_server_at_its_host_name_is_reachable(lab: Lab) -> None:
     idle = {"image": "test:1", "stop_signal": "KILL"}
     server = idle | {"command": ["sh", "-c", "set -- $$(hostname -i); exec httpd -f -h /etc -p $$1:80"]}
     services: dict[str, Any] = {
-        "plain": server | on_node(1) | {"networks": ["back", "front"], "hostname": "chosen"},
-        "inner": server | on_node(1) | {"networks": ["local", "back"]},
-        "pod": idle | on_node(1) | {"networks": ["back", "front"]},
+        "plain": server | placed_on(1) | {"networks": ["back", "front"], "hostname": "chosen"},
+        "inner": server | placed_on(1) | {"networks": ["local", "back"]},
+        "pod": idle | placed_on(1) | {"networks": ["back", "front"]},
         "sharer": server | {"network_mode": "service:pod"},
     }
     ports = {"plain": 8181, "inner": 8182, "pod": 8183}

@@ -14,6 +14,8 @@ from gateway.clients import installed_client
 from journeys.stand_ins import program_layer
 from web.browser import find_chromium, running_browser
 
+pytestmark = pytest.mark.local_ca
+
 HOST = "wiki.example.com"
 #: It needs a provider, which it never contacts: the user has a password.
 OPTIONS = (

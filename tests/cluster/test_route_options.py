@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
-from base64 import b64encode
 from functools import partial
 
 import pytest
@@ -14,6 +12,9 @@ from cluster.route_lab import Lab
 from cluster.web_clients import Site
 from gateway.clients import DockerCli
 from journeys.stand_ins import program_layer
+from unit.agent.guard_rig import basic
+
+pytestmark = pytest.mark.local_ca
 
 #: Port 8080 speaks only HTTP/2. Port 8081 is a login service.
 SERVER = """
@@ -32,7 +33,7 @@ frontend login
 """
 LOGIN = "sso.example.com/verify?group=a%2Cb"
 USER = "ann:open:sesame"
-PASSWORD = {"Authorization": f"Basic {b64encode(USER.encode()).decode()}"}
+PASSWORD = basic(USER)
 SIGNED_IN = PASSWORD | {"Cookie": "session=good"}
 STRANGERS = "203.0.113.0/24"
 WAYS = ("file", "flag", "label")
@@ -85,7 +86,8 @@ def test_each_option_works_in_a_file_a_flag_and_a_label(lab: Lab) -> None:
     playground = lab.playground
     image = playground.folder / "h2c"
     image.mkdir()
-    (image / "root.tar").write_bytes(program_layer({"server": shutil.which("haproxy") or ""}))
+    # A newer HAProxy on PATH has a loader of its own, which the layer would lack.
+    (image / "root.tar").write_bytes(program_layer({"server": "/usr/sbin/haproxy"}))
     (image / "config").write_text(SERVER)
     (image / "Dockerfile").write_text(
         'FROM scratch\nADD root.tar config /\nSTOPSIGNAL SIGKILL\nCMD ["/bin/server", "-f", "/config"]\n'

@@ -23,7 +23,7 @@ from aiohttp.abc import ResolveResult
 from cluster.route_lab import HEALTH_CHECK, Lab, service
 from cluster.web_clients import TIMEOUT_S, Site
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.local_ca, pytest.mark.timeout(300)]
 APP = Path(__file__).with_name("protocol_app.py")
 METHOD = "/test/Who"
 

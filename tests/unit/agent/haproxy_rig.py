@@ -9,7 +9,6 @@ import json
 import os
 import shutil
 import socket
-import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
@@ -22,6 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from any_certificate import ANY_CERTIFICATE
 from free_ports import free_ports
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkRefused
@@ -233,9 +233,7 @@ class Rig:
 
     async def connect(self, host: str, *, tls: bool = True, address: str = "127.0.0.1") -> Connection:
         """Connects to HAProxy."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        secure: dict[str, Any] = {"ssl": context, "server_hostname": host} if tls else {}
+        secure: dict[str, Any] = {"ssl": ANY_CERTIFICATE, "server_hostname": host} if tls else {}
         reader, writer = await asyncio.open_connection(address, self.options.ports[tls], **secure)
         self._writers.append(writer)
         return Connection(host, reader, writer)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 import struct
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
@@ -12,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from any_certificate import ANY_CERTIFICATE
 from orch_agent.ingress.front_rules import READY_PATH
 from orch_manager.route_certificates.acme_client import _wait_for_nodes
 from orch_manager.route_certificates.orders import Order
@@ -45,9 +45,7 @@ async def connect(rig: Rig, header: bytes, *, tls: bool = True, peer: str = "127
     with closing(writer.transport):
         writer.write(header)
         if tls:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-            await writer.start_tls(context, server_hostname="shop.test")
+            await writer.start_tls(ANY_CERTIFICATE, server_hostname="shop.test")
         with closing(writer):
             yield Connection("shop.test", reader, writer)
 
